@@ -284,17 +284,28 @@ def test_the_configured_queues_apply_to_a_url_without_a_port(broker: BrokerThrea
         assert reader.words() == ["sent"]
 
 
-def test_a_declared_binding_applies_to_every_connection_until_it_is_removed(url: str) -> None:
-    queue = Queue("audit", Exchange("jobs", "topic"), "#")
+def test_the_configured_queues_apply_after_a_failover_to_another_url(url: str, vhost: str) -> None:
+    queue = Queue("feeds", Exchange("jobs", "topic"), "#")
+    urls = f"trimq://127.0.0.1:{free_port()}/{vhost};{url}"
+    with make_app(urls, task_queues=[queue]) as app, app.connection_for_write() as connection:
+        connection.maybe_switch_next()
+        app.send_task("note", ["sent"], exchange="jobs", routing_key="feed", connection=connection)
+    with reading(url, queue) as reader:
+        assert reader.words() == ["sent"]
+
+
+@pytest.mark.parametrize("auto_delete", [False, True])
+def test_a_declared_binding_applies_to_every_connection_until_it_is_removed(url: str, auto_delete: bool) -> None:
+    queue = Queue("audit", Exchange("jobs"), "feed", auto_delete=auto_delete)
     with make_app(url) as app, Connection(url) as first, Connection(url) as second:
         queue(first).declare()
         publish = partial(app.send_task, "note", ["sent"], exchange="jobs", routing_key="feed", connection=second)
         publish()
         with reading(url, "audit") as reader:
             assert reader.words() == ["sent"]
-        queue(first).queue_unbind()
+        queue(second).queue_unbind()
         with pytest.raises(BadRequest, match="no queue is bound"):
-            publish()
+            publish(connection=first)
 
 
 def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:

@@ -15,7 +15,7 @@ from kombu.common import Broadcast
 
 from trimq.celery.settings import DEFAULT_PORT
 
-__all__ = ["Configured", "ConfiguredBinding"]
+__all__ = ["Configured", "ConfiguredBinding", "address_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Configured:
     """The bindings of the apps that use the same broker and virtual host as one connection."""
 
     def __init__(self, connection: Any) -> None:
-        self._address = _address(connection)
+        self._address = address_of(connection)
         self._by_app: WeakKeyDictionary[Any, list[ConfiguredBinding]] = WeakKeyDictionary()
 
     def bindings(self, exchange: str) -> list[ConfiguredBinding]:
@@ -46,17 +46,15 @@ class Configured:
         urls = (app.conf.broker_read_url, app.conf.broker_write_url)
         if "trimq" not in f"{urls} {app.conf.broker_transport}":
             return False
-        return self._address in (_address(app.connection_for_read()), _address(app.connection_for_write()))
+        return self._address in (address_of(app.connection_for_read()), address_of(app.connection_for_write()))
 
 
-def _address(connection: Any) -> tuple[object, ...]:
+def address_of(connection: Any) -> tuple[object, ...]:
     """Identify a broker and virtual host. kombu fills in the defaults only when it clones a connection."""
-    return (
-        connection.hostname or "localhost",
-        connection.port or DEFAULT_PORT,
-        connection.virtual_host or "/",
-        connection.transport_options.get("namesrv"),
-    )
+    namesrv = str(connection.transport_options.get("namesrv"))
+    if len(connection.alt) > 1:  # the host changes when kombu fails over
+        return frozenset(connection.alt), namesrv
+    return connection.hostname or "localhost", connection.port or DEFAULT_PORT, connection.virtual_host or "/", namesrv
 
 
 def _bindings(app: Any) -> list[ConfiguredBinding]:

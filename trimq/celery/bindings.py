@@ -1,50 +1,64 @@
-"""The bindings of durable task queues that this process has declared.
+"""The task queues and bindings that this process has declared.
 
-kombu keeps bindings per connection, but Celery sends each task through any connection of its pool.
+kombu keeps them per connection, but Celery sends each task through any connection of its pool. They survive a fork, so
+there is no lock: threads change a dict in single operations, and iterate over copies.
 """
 
 from __future__ import annotations
 
-from threading import Lock
+from collections.abc import Callable, Hashable
+from typing import NamedTuple
 
-from trimq.celery.routing import Declaration, matches
+from trimq.celery.routing import Declaration, matcher
 
-__all__ = ["SharedBindings"]
+__all__ = ["TaskBinding", "TaskBindings", "bindings_at"]
 
 
-class SharedBindings:
-    """The bindings of one broker and virtual host. Thread-safe."""
+class TaskBinding(NamedTuple):
+    exchange: str
+    key: str
+    queue: str
+    owner: object = None
+    """The transport that has declared a temporary queue. The binding ends with its connection."""
+
+
+class TaskBindings:
+    """The declarations for one broker and virtual host."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
-        self._kinds: dict[str, str] = {}
-        self._by_exchange: dict[str, dict[tuple[str, str], Declaration]] = {}
+        self.kinds: dict[str, str] = {}
+        """The type of each exchange that a task queue was bound to."""
+        self.declared: dict[str, Declaration] = {}
+        """The settings of each queue that is not temporary."""
+        self._by_exchange: dict[str, dict[TaskBinding, Callable[[str], bool]]] = {}
 
-    def bind(self, queue: str, exchange: str, key: str, kind: str, declaration: Declaration) -> None:
-        with self._lock:
-            self._kinds[exchange] = kind
-            self._by_exchange.setdefault(exchange, {})[queue, key] = declaration
+    def add(self, binding: TaskBinding, kind: str) -> None:
+        self.kinds[binding.exchange] = kind
+        self._by_exchange.setdefault(binding.exchange, {})[binding] = matcher(kind, binding.key)
 
-    def unbind(self, queue: str, exchange: str, key: str) -> None:
-        with self._lock:
-            self._by_exchange.get(exchange, {}).pop((queue, key), None)
-
-    def delete_queue(self, queue: str) -> None:
-        with self._lock:
-            for bindings in self._by_exchange.values():
-                for binding in [binding for binding in bindings if binding[0] == queue]:
-                    del bindings[binding]
+    def remove(self, selects: Callable[[TaskBinding], bool]) -> None:
+        for bindings in self._by_exchange.copy().values():
+            for binding in filter(selects, bindings.copy()):
+                bindings.pop(binding, None)
 
     def delete_exchange(self, exchange: str) -> None:
-        with self._lock:
-            self._kinds.pop(exchange, None)
-            self._by_exchange.pop(exchange, None)
+        self.kinds.pop(exchange, None)
+        self._by_exchange.pop(exchange, None)
 
-    def kind(self, exchange: str) -> str:
-        return self._kinds.get(exchange, "")
+    def __contains__(self, binding: TaskBinding) -> bool:
+        return binding in self._by_exchange.get(binding.exchange, ())
 
-    def queues(self, exchange: str, key: str) -> dict[str, Declaration]:
+    def of(self, exchange: str) -> list[TaskBinding]:
+        return list(self._by_exchange.get(exchange, {}).copy())
+
+    def queues(self, exchange: str, key: str) -> list[str]:
         """Return the queues that a routing key leads to."""
-        with self._lock:
-            kind, bindings = self.kind(exchange), self._by_exchange.get(exchange, {})
-            return {queue: declared for (queue, bound), declared in bindings.items() if matches(kind, bound, key)}
+        bindings = self._by_exchange.get(exchange, {}).copy()
+        return sorted({binding.queue for binding, matches in bindings.items() if matches(key)})
+
+
+_by_address: dict[Hashable, TaskBindings] = {}
+
+
+def bindings_at(address: Hashable) -> TaskBindings:
+    return _by_address.setdefault(address, TaskBindings())

@@ -18,6 +18,7 @@ from kombu.utils.uuid import uuid
 
 from trimq.celery import worker
 from trimq.celery.apps import ConfiguredBinding
+from trimq.celery.bindings import TaskBinding, TaskBindings
 from trimq.celery.confirms import Unconfirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.feeds import Binding, Feed
@@ -37,6 +38,7 @@ __all__ = ["Channel"]
 log = library_log(__name__)
 
 _UNDECLARED = Declaration()
+_DEFAULT_EXCHANGE = "amq.direct"
 _MALFORMED = (AttributeError, LookupError, TypeError, ValueError)
 """The exceptions that Celery raises for a valid kombu message that is not a valid task."""
 
@@ -80,6 +82,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
         self._transport = connection
+        self._bindings: TaskBindings = connection.bindings
         self._by_tag: dict[str, _Consumer] = {}
         self._unacked: dict[int, Lease | tuple[Feed, Envelope]] = {}
         self._tags = itertools.count(1)
@@ -100,6 +103,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         warn_ignored(f"these arguments of the exchange {exchange!r}", options.get("arguments") or ())
         super().exchange_declare(exchange, type, *args, **options)
 
+    def exchange_delete(self, exchange: str, *args: Any, **options: Any) -> None:
+        self._bindings.delete_exchange(exchange)
+        self.state.exchanges.pop(exchange, None)
+
+    def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
+        return list(dict.fromkeys((binding.key, None, binding.queue) for binding in self._bindings.of(exchange)))
+
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **options)
 
@@ -117,7 +127,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if not passive:
             declaration = Declaration.of(name, exclusive or auto_delete, arguments or {})
             self._transport.declared[name] = declaration
-            if declaration.temporary and is_reply_queue(name):
+            if not declaration.temporary:
+                self._bindings.declared[name] = declaration
+            elif is_reply_queue(name):
                 self._bind_feed(name, reply_binding(self._session.names, "", name))
         elif not self._has_queue(name):
             raise _not_found("queue", name)
@@ -131,7 +143,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     ) -> None:
         warn_ignored(f"these binding arguments of the queue {queue!r}", arguments or ())
         if (binding := self._feed_binding(queue, exchange or "", routing_key)) is None:
-            super().queue_bind(queue, exchange, routing_key, arguments, **options)
+            exchange = exchange or _DEFAULT_EXCHANGE
+            if not (kind := self._kind(exchange)):
+                raise _not_found("exchange", exchange)
+            self._bindings.add(self._task_binding(queue, exchange, routing_key), kind)
             return
         try:
             self._bind_feed(queue, binding)
@@ -140,8 +155,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
                 raise
             worker.warn_unavailable(binding.topic)
 
-    def _queue_bind(self, *_: Any) -> None:
-        """Do nothing: the bindings of task queues exist only in this process."""
+    def _task_binding(self, queue: str, exchange: str, key: str) -> TaskBinding:
+        return TaskBinding(exchange, key or "", queue, self._transport if self._declaration(queue).temporary else None)
+
+    def _declaration(self, queue: str) -> Declaration:
+        own: Declaration | None = self._transport.declared.get(queue)
+        return own or self._bindings.declared.get(queue, _UNDECLARED)
 
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *args: Any, **kw: Any
@@ -150,7 +169,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if feed is not None and binding is not None:
             self._session.runtime.call(feed.unbind, binding)
         else:
-            super().queue_unbind(queue, exchange, routing_key, *args, **kw)
+            unbound = (exchange or _DEFAULT_EXCHANGE, routing_key or "", queue)
+            self._bindings.remove(lambda each: (each.exchange, each.key, each.queue) == unbound)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         """Delete a feed, or purge a task queue. The topic is kept, because other applications may use it."""
@@ -160,12 +180,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             self._drop_feed(queue)
         elif not if_unused:
             self._purge(queue)
-        self.state.queue_bindings_delete(queue)
+        self._bindings.remove(lambda each: each.queue == queue)
+        self._bindings.declared.pop(queue, None)
         self._transport.declared.pop(queue, None)
 
     def _kind(self, exchange: str) -> str:
         kind: str = self.state.exchanges.get(exchange, {}).get("type", "")
-        return kind
+        return kind or self._bindings.kinds.get(exchange, "")
 
     def _feed_binding(self, queue: str, exchange: str, key: str) -> Binding | None:
         kind, temporary = self._kind(exchange), self._transport.declared.get(queue, _UNDECLARED).temporary
@@ -255,9 +276,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def _declare_configured(self, exchange: str, key: str) -> None:
         """Declare the app's queues that this exchange and routing key lead to."""
         for bound in self._configured(exchange):
-            if matches(bound.kind, bound.key, key) and not self.state.has_binding(
-                bound.queue.name, exchange, bound.key
-            ):
+            is_bound = self._task_binding(bound.queue.name, exchange, bound.key) in self._bindings
+            if not is_bound and matches(bound.kind, bound.key, key):
                 bound.queue(self).declare()
 
     def _route(
@@ -273,14 +293,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if session.runtime.call(session.topics.find, names.exchange("fanout", exchange)) is None:
                 raise _not_found("exchange", exchange)
             kind = "fanout"
-        queues = self._bound_queues(exchange, kind, key) if exchange else [key]
+        queues = self._bindings.queues(exchange, key) if exchange else [key]
         is_broadcast = kind == "fanout" or (kind == "topic" and not is_task)
         if not queues and not is_broadcast and self.deadletter_queue:
             warn_once(f"messages for the exchange {exchange!r} that match no queue go to {self.deadletter_queue!r}")
             queues = [self.deadletter_queue]
         sends: list[Callable[[], Awaitable[None]]] = []
         for queue in queues:
-            declaration = self._transport.declared.get(queue, _UNDECLARED)
+            declaration = self._declaration(queue)
             # A worker discards an expired task itself, and records that in its result.
             ttl = declaration.ttl(None if is_task else message["properties"].get("expiration"))
             sends.append(partial(session.send_to_queue, queue, message, levels=declaration.levels, ttl=ttl))
@@ -297,10 +317,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def _is_reply_queue(self, name: str) -> bool:
         declaration = self._transport.declared.get(name)
         return is_reply_queue(name) and (declaration is None or declaration.temporary)
-
-    def _bound_queues(self, exchange: str, kind: str, key: str) -> list[str]:
-        bindings = [bound for bound in self.state.bindings if bound.exchange == exchange]
-        return sorted({bound.queue for bound in bindings if matches(kind, bound.routing_key, key)})
 
     # --- consuming
 

@@ -7,7 +7,7 @@ Brokers have no exchanges or bindings. A task queue is a topic that the sender c
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
@@ -18,7 +18,7 @@ from trimq.celery.names import Names, digest, is_control_exchange, is_reply_exch
 from trimq.celery.notices import warn_ignored, warn_once
 from trimq.celery.session import PRIORITY_LEVELS
 
-__all__ = ["Declaration", "feed_binding", "matches", "reply_binding", "topic_pattern", "topic_tag"]
+__all__ = ["Declaration", "feed_binding", "matcher", "matches", "reply_binding", "topic_pattern", "topic_tag"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +67,15 @@ def topic_pattern(binding_key: str) -> str:
 
 def matches(kind: str, binding_key: str, routing_key: str) -> bool:
     """Return whether an exchange of this kind routes a message along a binding."""
+    return matcher(kind, binding_key)(routing_key)
+
+
+def matcher(kind: str, binding_key: str) -> Callable[[str], bool]:
+    """Compile a binding into a test of routing keys."""
     if kind == "topic":
-        return re.match(topic_pattern(binding_key), f".{routing_key}") is not None
-    return kind == "fanout" or binding_key == routing_key
+        pattern = re.compile(topic_pattern(binding_key))
+        return lambda routing_key: pattern.match(f".{routing_key}") is not None
+    return lambda routing_key: kind == "fanout" or routing_key == binding_key
 
 
 def topic_tag(routing_key: str) -> str:

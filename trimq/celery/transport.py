@@ -10,7 +10,8 @@ from typing import Any
 
 from kombu.transport import virtual
 
-from trimq.celery.apps import Configured
+from trimq.celery.apps import Configured, address_of
+from trimq.celery.bindings import bindings_at
 from trimq.celery.channel import Channel
 from trimq.celery.feeds import Feed
 from trimq.celery.routing import Declaration
@@ -38,6 +39,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         super().__init__(client, **options)
         self.declared: dict[str, Declaration] = {}
         self.configured = Configured(client)
+        self.bindings = bindings_at(address_of(client))
         self.feeds: dict[str, Feed] = {}
         self._session: Session | None = None
         self._doorbell: Doorbell | None = None
@@ -80,6 +82,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     def close_connection(self, connection: Any) -> None:
         atexit.unregister(self._close_channels)
         super().close_connection(connection)
+        self.bindings.remove(lambda binding: binding.owner is self)
         if self._hub is not None and self._pid == os.getpid():
             self.unregister_from_event_loop(connection, self._hub)
         if self._doorbell is not None:
