@@ -308,6 +308,16 @@ def test_a_declared_binding_applies_to_every_connection_until_it_is_removed(url:
             publish(connection=first)
 
 
+def test_a_queue_that_another_connection_has_deleted_is_declared_again(url: str) -> None:
+    queue = Queue("audit", Exchange("jobs", "topic"), "feed")
+    with make_app(url) as app, Connection(url) as other:
+        app.send_task("note", ["deleted"], queue=queue)
+        queue(other).delete()
+        app.send_task("note", ["sent"], queue=queue)
+    with reading(url, "audit") as reader:
+        assert reader.words() == ["sent"]
+
+
 def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:
     replies = Queue(str(uuid.uuid3(uuid.NAMESPACE_OID, url)), auto_delete=True)
     with Connection(url) as connection:

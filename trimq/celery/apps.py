@@ -12,10 +12,11 @@ from weakref import WeakKeyDictionary
 
 from celery._state import _get_active_apps
 from kombu.common import Broadcast
+from kombu.utils.url import parse_url
 
 from trimq.celery.settings import DEFAULT_PORT
 
-__all__ = ["Configured", "ConfiguredBinding", "address_of"]
+__all__ = ["Configured", "ConfiguredBinding", "addresses_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class Configured:
     """The bindings of the apps that use the same broker and virtual host as one connection."""
 
     def __init__(self, connection: Any) -> None:
-        self._address = address_of(connection)
+        self._addresses = addresses_of(connection)
         self._by_app: WeakKeyDictionary[Any, list[ConfiguredBinding]] = WeakKeyDictionary()
 
     def bindings(self, exchange: str) -> list[ConfiguredBinding]:
@@ -46,15 +47,21 @@ class Configured:
         urls = (app.conf.broker_read_url, app.conf.broker_write_url)
         if "trimq" not in f"{urls} {app.conf.broker_transport}":
             return False
-        return self._address in (address_of(app.connection_for_read()), address_of(app.connection_for_write()))
+        used = addresses_of(app.connection_for_read()) | addresses_of(app.connection_for_write())
+        return not self._addresses.isdisjoint(used)
 
 
-def address_of(connection: Any) -> tuple[object, ...]:
-    """Identify a broker and virtual host. kombu fills in the defaults only when it clones a connection."""
-    namesrv = str(connection.transport_options.get("namesrv"))
-    if len(connection.alt) > 1:  # the host changes when kombu fails over
-        return frozenset(connection.alt), namesrv
-    return connection.hostname or "localhost", connection.port or DEFAULT_PORT, connection.virtual_host or "/", namesrv
+def addresses_of(connection: Any) -> frozenset[tuple[object, ...]]:
+    """Return the brokers that a connection uses or fails over to, each with the connection's virtual host.
+
+    kombu fills in the defaults only when it clones a connection.
+    """
+    hosts = [(url["hostname"], url["port"]) for url in map(parse_url, connection.alt)]
+    virtual_host, namesrv = connection.virtual_host or "/", str(connection.transport_options.get("namesrv"))
+    return frozenset(
+        (host or "localhost", port or DEFAULT_PORT, virtual_host, namesrv)
+        for host, port in [(connection.hostname, connection.port), *hosts]
+    )
 
 
 def _bindings(app: Any) -> list[ConfiguredBinding]:

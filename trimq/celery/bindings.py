@@ -7,7 +7,8 @@ there is no lock: threads change a dict in single operations, and iterate over c
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from trimq.celery.routing import Declaration, matcher
 
@@ -18,7 +19,7 @@ class TaskBinding(NamedTuple):
     exchange: str
     key: str
     queue: str
-    owner: object = None
+    owner: Any = None
     """The transport that has declared a temporary queue. The binding ends with its connection."""
 
 
@@ -30,6 +31,7 @@ class TaskBindings:
         """The type of each exchange that a task queue was bound to."""
         self.declared: dict[str, Declaration] = {}
         """The settings of each queue that is not temporary."""
+        self.connections: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._by_exchange: dict[str, dict[TaskBinding, Callable[[str], bool]]] = {}
 
     def add(self, binding: TaskBinding, kind: str) -> None:
@@ -40,10 +42,18 @@ class TaskBindings:
         for bindings in self._by_exchange.copy().values():
             for binding in filter(selects, bindings.copy()):
                 bindings.pop(binding, None)
+                self._clear_declaration_caches()
 
     def delete_exchange(self, exchange: str) -> None:
         self.kinds.pop(exchange, None)
         self._by_exchange.pop(exchange, None)
+        self._clear_declaration_caches()
+
+    def _clear_declaration_caches(self) -> None:
+        """kombu would skip the next `declare=[queue]` on a connection that has declared it before."""
+        for reference in self.connections.valuerefs():
+            if (connection := reference()) is not None:
+                connection.declared_entities.clear()
 
     def __contains__(self, binding: TaskBinding) -> bool:
         return binding in self._by_exchange.get(binding.exchange, ())
@@ -51,10 +61,13 @@ class TaskBindings:
     def of(self, exchange: str) -> list[TaskBinding]:
         return list(self._by_exchange.get(exchange, {}).copy())
 
-    def queues(self, exchange: str, key: str) -> list[str]:
-        """Return the queues that a routing key leads to."""
-        bindings = self._by_exchange.get(exchange, {}).copy()
-        return sorted({binding.queue for binding, matches in bindings.items() if matches(key)})
+    def queues(self, exchange: str, key: str) -> dict[str, Declaration | None]:
+        """Return the queues that a routing key leads to, with the settings of the temporary ones."""
+        return {
+            binding.queue: None if binding.owner is None else binding.owner.declared.get(binding.queue)
+            for binding, matches in self._by_exchange.get(exchange, {}).copy().items()
+            if matches(key)
+        }
 
 
 _by_address: dict[Hashable, TaskBindings] = {}

@@ -178,7 +178,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             return
         if self._feed(queue) is not None:
             self._drop_feed(queue)
-        elif not if_unused:
+        elif if_unused:
+            return  # a worker may be using it
+        else:
             self._purge(queue)
         self._bindings.remove(lambda each: each.queue == queue)
         self._bindings.declared.pop(queue, None)
@@ -276,7 +278,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def _declare_configured(self, exchange: str, key: str) -> None:
         """Declare the app's queues that this exchange and routing key lead to."""
         for bound in self._configured(exchange):
-            is_bound = self._task_binding(bound.queue.name, exchange, bound.key) in self._bindings
+            name = bound.queue.name
+            is_bound = (
+                name in self._transport.declared and self._task_binding(name, exchange, bound.key) in self._bindings
+            )
             if not is_bound and matches(bound.kind, bound.key, key):
                 bound.queue(self).declare()
 
@@ -293,14 +298,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if session.runtime.call(session.topics.find, names.exchange("fanout", exchange)) is None:
                 raise _not_found("exchange", exchange)
             kind = "fanout"
-        queues = self._bindings.queues(exchange, key) if exchange else [key]
+        queues = self._bindings.queues(exchange, key) if exchange else {key: None}
         is_broadcast = kind == "fanout" or (kind == "topic" and not is_task)
         if not queues and not is_broadcast and self.deadletter_queue:
             warn_once(f"messages for the exchange {exchange!r} that match no queue go to {self.deadletter_queue!r}")
-            queues = [self.deadletter_queue]
+            queues = {self.deadletter_queue: None}
         sends: list[Callable[[], Awaitable[None]]] = []
-        for queue in queues:
-            declaration = self._declaration(queue)
+        for queue in sorted(queues):
+            declaration = queues[queue] or self._declaration(queue)
             # A worker discards an expired task itself, and records that in its result.
             ttl = declaration.ttl(None if is_task else message["properties"].get("expiration"))
             sends.append(partial(session.send_to_queue, queue, message, levels=declaration.levels, ttl=ttl))

@@ -10,7 +10,7 @@ from typing import Any
 
 from kombu.transport import virtual
 
-from trimq.celery.apps import Configured, address_of
+from trimq.celery.apps import Configured, addresses_of
 from trimq.celery.bindings import bindings_at
 from trimq.celery.channel import Channel
 from trimq.celery.feeds import Feed
@@ -39,7 +39,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         super().__init__(client, **options)
         self.declared: dict[str, Declaration] = {}
         self.configured = Configured(client)
-        self.bindings = bindings_at(address_of(client))
+        self.bindings = bindings_at(addresses_of(client))
+        self.bindings.connections[id(client)] = client
         self.feeds: dict[str, Feed] = {}
         self._session: Session | None = None
         self._doorbell: Doorbell | None = None
