@@ -318,6 +318,25 @@ def test_a_queue_that_another_connection_has_deleted_is_declared_again(url: str)
         assert reader.words() == ["sent"]
 
 
+def test_a_configured_queue_is_bound_despite_no_declare(url: str) -> None:
+    queue = Queue("audit", Exchange("jobs", "topic", no_declare=True), "feed", no_declare=True)
+    with make_app(url, task_queues=[queue]) as app:
+        app.send_task("note", ["sent"], exchange="jobs", routing_key="feed")
+    with reading(url, "audit") as reader:
+        assert reader.words() == ["sent"]
+
+
+def test_a_temporary_queue_stays_bound_until_its_consumer_has_gone(url: str) -> None:
+    queue = Queue("audit", Exchange("jobs"), "feed", auto_delete=True)
+    with Connection(url) as connection:
+        queue(connection).declare()
+    send(url, "sent", exchange="jobs", routing_key="feed")
+    with reading(url, queue) as reader:
+        assert reader.words() == ["sent"]
+    with pytest.raises(BadRequest, match="no queue is bound"):
+        send(url, "late", exchange="jobs", routing_key="feed")
+
+
 def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:
     replies = Queue(str(uuid.uuid3(uuid.NAMESPACE_OID, url)), auto_delete=True)
     with Connection(url) as connection:

@@ -7,20 +7,12 @@ there is no lock: threads change a dict in single operations, and iterate over c
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakValueDictionary
 
 from trimq.celery.routing import Declaration, matcher
 
-__all__ = ["TaskBinding", "TaskBindings", "bindings_at"]
-
-
-class TaskBinding(NamedTuple):
-    exchange: str
-    key: str
-    queue: str
-    owner: Any = None
-    """The transport that has declared a temporary queue. The binding ends with its connection."""
+__all__ = ["TaskBindings", "bindings_at"]
 
 
 class TaskBindings:
@@ -30,48 +22,69 @@ class TaskBindings:
         self.kinds: dict[str, str] = {}
         """The type of each exchange that a task queue was bound to."""
         self.declared: dict[str, Declaration] = {}
-        """The settings of each queue that is not temporary."""
-        self.connections: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self._by_exchange: dict[str, dict[TaskBinding, Callable[[str], bool]]] = {}
+        """The settings of each task queue."""
+        self._by_exchange: dict[str, dict[tuple[str, str], Callable[[str], bool]]] = {}
+        """Exchange → (queue, binding key) → its test of routing keys."""
+        self._transports: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
-    def add(self, binding: TaskBinding, kind: str) -> None:
-        self.kinds[binding.exchange] = kind
-        self._by_exchange.setdefault(binding.exchange, {})[binding] = matcher(kind, binding.key)
+    def connect(self, transport: Any) -> None:
+        self._transports[id(transport)] = transport
 
-    def remove(self, selects: Callable[[TaskBinding], bool]) -> None:
+    def disconnect(self, transport: Any) -> None:
+        """Forget the temporary queues that a connection has consumed, unless another one has declared them too."""
+        self._transports.pop(id(transport), None)
+        while transport.consumed_temporaries:
+            queue = transport.consumed_temporaries.pop()
+            if not any(queue in other.declared for other in self._connected()):
+                self.delete_queue(queue)
+
+    def bind(self, queue: str, exchange: str, key: str, kind: str) -> None:
+        self.kinds[exchange] = kind
+        self._by_exchange.setdefault(exchange, {})[queue, key] = matcher(kind, key)
+
+    def unbind(self, queue: str, exchange: str, key: str) -> None:
+        self._by_exchange.get(exchange, {}).pop((queue, key), None)
+        self._clear_declaration_caches()
+
+    def delete_queue(self, queue: str) -> None:
         for bindings in self._by_exchange.copy().values():
-            for binding in filter(selects, bindings.copy()):
+            for binding in [binding for binding in bindings.copy() if binding[0] == queue]:
                 bindings.pop(binding, None)
-                self._clear_declaration_caches()
+        for holder in (self, *self._connected()):
+            holder.declared.pop(queue, None)
+        self._clear_declaration_caches()
 
     def delete_exchange(self, exchange: str) -> None:
         self.kinds.pop(exchange, None)
         self._by_exchange.pop(exchange, None)
+        for transport in self._connected():
+            transport.state.exchanges.pop(exchange, None)
         self._clear_declaration_caches()
+
+    def has(self, queue: str, exchange: str, key: str) -> bool:
+        return (queue, key) in self._by_exchange.get(exchange, ())
+
+    def of(self, exchange: str) -> list[tuple[str, str]]:
+        """Return the queue and key of each binding."""
+        return list(self._by_exchange.get(exchange, {}).copy())
+
+    def queues(self, exchange: str, key: str) -> list[str]:
+        """Return the queues that a routing key leads to."""
+        bindings = self._by_exchange.get(exchange, {}).copy()
+        return sorted({queue for (queue, _), matches in bindings.items() if matches(key)})
+
+    def _connected(self) -> list[Any]:
+        return [transport for reference in self._transports.valuerefs() if (transport := reference()) is not None]
 
     def _clear_declaration_caches(self) -> None:
         """kombu would skip the next `declare=[queue]` on a connection that has declared it before."""
-        for reference in self.connections.valuerefs():
-            if (connection := reference()) is not None:
+        for transport in self._connected():
+            if (connection := transport.client) is not None:
                 connection.declared_entities.clear()
 
-    def __contains__(self, binding: TaskBinding) -> bool:
-        return binding in self._by_exchange.get(binding.exchange, ())
 
-    def of(self, exchange: str) -> list[TaskBinding]:
-        return list(self._by_exchange.get(exchange, {}).copy())
-
-    def queues(self, exchange: str, key: str) -> dict[str, Declaration | None]:
-        """Return the queues that a routing key leads to, with the settings of the temporary ones."""
-        return {
-            binding.queue: None if binding.owner is None else binding.owner.declared.get(binding.queue)
-            for binding, matches in self._by_exchange.get(exchange, {}).copy().items()
-            if matches(key)
-        }
+_by_addresses: dict[Hashable, TaskBindings] = {}
 
 
-_by_address: dict[Hashable, TaskBindings] = {}
-
-
-def bindings_at(address: Hashable) -> TaskBindings:
-    return _by_address.setdefault(address, TaskBindings())
+def bindings_at(addresses: Hashable) -> TaskBindings:
+    return _by_addresses.setdefault(addresses, TaskBindings())

@@ -18,7 +18,7 @@ from kombu.utils.uuid import uuid
 
 from trimq.celery import worker
 from trimq.celery.apps import ConfiguredBinding
-from trimq.celery.bindings import TaskBinding, TaskBindings
+from trimq.celery.bindings import TaskBindings
 from trimq.celery.confirms import Unconfirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.feeds import Binding, Feed
@@ -105,10 +105,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
     def exchange_delete(self, exchange: str, *args: Any, **options: Any) -> None:
         self._bindings.delete_exchange(exchange)
-        self.state.exchanges.pop(exchange, None)
 
     def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
-        return list(dict.fromkeys((binding.key, None, binding.queue) for binding in self._bindings.of(exchange)))
+        return [(key, None, queue) for queue, key in self._bindings.of(exchange)]
 
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **options)
@@ -146,7 +145,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             exchange = exchange or _DEFAULT_EXCHANGE
             if not (kind := self._kind(exchange)):
                 raise _not_found("exchange", exchange)
-            self._bindings.add(self._task_binding(queue, exchange, routing_key), kind)
+            self._bindings.declared[queue] = self._declaration(queue)
+            self._bindings.bind(queue, exchange, routing_key or "", kind)
             return
         try:
             self._bind_feed(queue, binding)
@@ -154,9 +154,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if not worker.is_running() or not _is_housekeeping(exchange or "", self._kind(exchange or "")):
                 raise
             worker.warn_unavailable(binding.topic)
-
-    def _task_binding(self, queue: str, exchange: str, key: str) -> TaskBinding:
-        return TaskBinding(exchange, key or "", queue, self._transport if self._declaration(queue).temporary else None)
 
     def _declaration(self, queue: str) -> Declaration:
         own: Declaration | None = self._transport.declared.get(queue)
@@ -169,8 +166,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if feed is not None and binding is not None:
             self._session.runtime.call(feed.unbind, binding)
         else:
-            unbound = (exchange or _DEFAULT_EXCHANGE, routing_key or "", queue)
-            self._bindings.remove(lambda each: (each.exchange, each.key, each.queue) == unbound)
+            self._bindings.unbind(queue, exchange or _DEFAULT_EXCHANGE, routing_key or "")
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         """Delete a feed, or purge a task queue. The topic is kept, because other applications may use it."""
@@ -178,13 +174,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             return
         if self._feed(queue) is not None:
             self._drop_feed(queue)
-        elif if_unused:
-            return  # a worker may be using it
-        else:
+            if queue in self._bindings.declared:  # it was bound to a direct exchange too
+                self._bindings.delete_queue(queue)
+        elif not if_unused:  # a worker may be using it
             self._purge(queue)
-        self._bindings.remove(lambda each: each.queue == queue)
-        self._bindings.declared.pop(queue, None)
-        self._transport.declared.pop(queue, None)
+            self._bindings.delete_queue(queue)
 
     def _kind(self, exchange: str) -> str:
         kind: str = self.state.exchanges.get(exchange, {}).get("type", "")
@@ -279,11 +273,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         """Declare the app's queues that this exchange and routing key lead to."""
         for bound in self._configured(exchange):
             name = bound.queue.name
-            is_bound = (
-                name in self._transport.declared and self._task_binding(name, exchange, bound.key) in self._bindings
-            )
+            is_bound = name in self._transport.declared and self._bindings.has(name, exchange, bound.key)
             if not is_bound and matches(bound.kind, bound.key, key):
-                bound.queue(self).declare()
+                self._bindings.kinds.setdefault(exchange, bound.kind)
+                queue = bound.queue(self)
+                queue.no_declare = False  # nobody else can have declared the bindings of this process
+                queue.declare()
 
     def _route(
         self, session: Session, message: Envelope, exchange: str, key: str
@@ -298,14 +293,16 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if session.runtime.call(session.topics.find, names.exchange("fanout", exchange)) is None:
                 raise _not_found("exchange", exchange)
             kind = "fanout"
-        queues = self._bindings.queues(exchange, key) if exchange else {key: None}
+        queues = self._bindings.queues(exchange, key) if exchange else [key]
+        if is_task and kind == "topic":
+            self._warn_of_feeds(exchange, names.exchange(kind, exchange))
         is_broadcast = kind == "fanout" or (kind == "topic" and not is_task)
         if not queues and not is_broadcast and self.deadletter_queue:
             warn_once(f"messages for the exchange {exchange!r} that match no queue go to {self.deadletter_queue!r}")
-            queues = {self.deadletter_queue: None}
+            queues = [self.deadletter_queue]
         sends: list[Callable[[], Awaitable[None]]] = []
-        for queue in sorted(queues):
-            declaration = queues[queue] or self._declaration(queue)
+        for queue in queues:
+            declaration = self._declaration(queue)
             # A worker discards an expired task itself, and records that in its result.
             ttl = declaration.ttl(None if is_task else message["properties"].get("expiration"))
             sends.append(partial(session.send_to_queue, queue, message, levels=declaration.levels, ttl=ttl))
@@ -319,8 +316,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             )
         return sends
 
+    def _warn_of_feeds(self, exchange: str, topic: str) -> None:
+        if any(feed.reads(topic) for feed in tuple(self._transport.feeds.values())):
+            warn_once(f"a temporary queue gets tasks from the topic exchange {exchange!r} only if it is in task_queues")
+
     def _is_reply_queue(self, name: str) -> bool:
-        declaration = self._transport.declared.get(name)
+        declaration = self._transport.declared.get(name) or self._bindings.declared.get(name)
         return is_reply_queue(name) and (declaration is None or declaration.temporary)
 
     # --- consuming
@@ -362,6 +363,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if source is None:
             source = self._task_queue(queue)
             self._session.runtime.call(source.start, ring)
+            if self._declaration(queue).temporary:
+                self._transport.consumed_temporaries.add(queue)
         elif isinstance(source, Feed):
             source.listen(ring)
         self._by_tag[consumer_tag] = _Consumer(source, no_ack, callback)

@@ -106,6 +106,9 @@ class Feed:
         self._used_at = monotonic()
         return binding.topic in self._sources and binding in self._sources[binding.topic].bindings
 
+    def reads(self, topic: str) -> bool:
+        return topic in self._sources
+
     def take(self) -> Envelope | None:
         self._used_at = now = monotonic()
         with suppress(IndexError):

@@ -40,7 +40,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         self.declared: dict[str, Declaration] = {}
         self.configured = Configured(client)
         self.bindings = bindings_at(addresses_of(client))
-        self.bindings.connections[id(client)] = client
+        self.consumed_temporaries: set[str] = set()
         self.feeds: dict[str, Feed] = {}
         self._session: Session | None = None
         self._doorbell: Doorbell | None = None
@@ -69,6 +69,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         self._settings = Settings.of(self.client)
         self.visibility_timeout = visibility_timeout(self.client.transport_options)
         self.session.runtime.call(self.session.check)
+        self.bindings.connect(self)
         return super().establish_connection()
 
     def close_at_exit(self) -> None:
@@ -83,7 +84,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     def close_connection(self, connection: Any) -> None:
         atexit.unregister(self._close_channels)
         super().close_connection(connection)
-        self.bindings.remove(lambda binding: binding.owner is self)
+        self.bindings.disconnect(self)
         if self._hub is not None and self._pid == os.getpid():
             self.unregister_from_event_loop(connection, self._hub)
         if self._doorbell is not None:
