@@ -218,3 +218,20 @@ def test_a_flag_beyond_32_bits_is_refused_and_holds_up_no_other_message(tmp_path
         assert await by_queue(mq, "t") == [[1, 3]]
 
     scenario()
+
+
+def test_the_first_row_with_an_idempotency_key_is_the_one_stored(tmp_path):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("pay", queues=1)
+        with closing(sqlite3.connect(tmp_path / "db")) as db:
+            outbox.create(db)
+            with db:
+                for number in range(40):
+                    outbox.put(db, Message.of("pay", str(number), idempotency_key=f"key-{number // 4}"))
+            async with outbox.open_relay(mq, tmp_path / "db"):
+                await trio.sleep(20)
+            assert not outbox.pending(db)
+        assert sorted(number for queue in await by_queue(mq, "pay") for number in queue) == list(range(0, 40, 4))
+
+    scenario()

@@ -206,9 +206,12 @@ class Relay:
         Return False if another relay got there first.
         """
         head, *others = rows
+        first_with_key = {row.message.idempotency_key: row for row in reversed(rows)}
 
         def may_follow(row: Row) -> bool:
             message = row.message
+            if first_with_key[message.idempotency_key] is not row:
+                return False  # it could overtake the row that it repeats
             is_ordered = queue_key(message, route.sys_flag) is not None
             return message.idempotency_key is not None and message.topic == head.message.topic and not is_ordered
 
