@@ -927,3 +927,17 @@ def test_wrong_options_fail_at_the_declaration(options, error):
 
     with pytest.raises((BadRequest, TypeError), match=error):
         app.task(**options)(other)
+
+
+class Event(pydantic.BaseModel, extra="allow"):
+    name: str
+
+
+@pytest.mark.parametrize("value", [float("inf"), pydantic.SecretStr("s"), b"ab"])
+def test_the_extra_fields_of_a_model_are_validated_too(value):
+    @App("shop").task
+    async def record(event: Event) -> None: ...
+
+    assert b'"json":[1]' in record.message(Event(name="paid", json=[1])).body
+    with pytest.raises(BadRequest):
+        record.message(Event(name="paid", more=value))

@@ -135,8 +135,8 @@ def _pairs_of(sent: Any, arrived: Any, kinds: Sequence[Any]) -> list[tuple[objec
         return [*keys, *zip(sent.values(), arrived.values(), repeat(inner(-1)), strict=False)]
     if isinstance(arrived, Mapping):
         return [(getattr(sent, name), arrived[name], []) for name in _fields_of(sent) if name in arrived]
-    known = _field_types(arrived.__class__)
-    return [
+    known, extras = _field_types(arrived.__class__), _extras_of(arrived)
+    return [(part, extras[name], []) for name, part in _extras_of(sent).items() if name in extras] + [
         (getattr(sent, name), getattr(arrived, name), [known.get(name, Any)])
         for name in _fields_of(arrived)
         if hasattr(sent, name)
@@ -170,7 +170,12 @@ def _parts_of(value: Any) -> Iterable[object]:
         return value.values()
     if isinstance(value, list | tuple | set | frozenset):
         return value
-    return [getattr(value, name, None) for name in _fields_of(value)]
+    return [*(getattr(value, name, None) for name in _fields_of(value)), *_extras_of(value).values()]
+
+
+def _extras_of(value: object) -> Mapping[str, object]:
+    """Return the undeclared fields of a pydantic model that allows them."""
+    return getattr(value, "__pydantic_extra__", None) or {}
 
 
 def _fields_of(value: object) -> Iterable[str]:
