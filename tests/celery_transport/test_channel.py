@@ -337,6 +337,18 @@ def test_a_temporary_queue_stays_bound_until_its_consumer_has_gone(url: str) -> 
         send(url, "late", exchange="jobs", routing_key="feed")
 
 
+def test_an_exclusive_queue_ends_with_the_last_connection_that_declared_it(url: str) -> None:
+    queue = Queue("audit", Exchange("jobs"), "feed", exclusive=True)
+    with Connection(url) as first:
+        queue(first).declare()
+        with Connection(url) as second:
+            queue(second).declare()
+            queue.exchange(second).delete(if_unused=True)
+        send(url, "sent", exchange="jobs", routing_key="feed")
+    with pytest.raises(BadRequest, match="no queue is bound"):
+        send(url, "late", exchange="jobs", routing_key="feed")
+
+
 def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:
     replies = Queue(str(uuid.uuid3(uuid.NAMESPACE_OID, url)), auto_delete=True)
     with Connection(url) as connection:

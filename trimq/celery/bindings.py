@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable
 from typing import Any
 from weakref import WeakValueDictionary
 
+from trimq.celery.notices import warn_once
 from trimq.celery.routing import Declaration, matcher
 
 __all__ = ["TaskBindings", "bindings_at"]
@@ -31,14 +32,19 @@ class TaskBindings:
         self._transports[id(transport)] = transport
 
     def disconnect(self, transport: Any) -> None:
-        """Forget the temporary queues that a connection has consumed, unless another one has declared them too."""
+        """Forget the temporary queues that end with a connection, or leave them to another that has declared them."""
         self._transports.pop(id(transport), None)
-        while transport.consumed_temporaries:
-            queue = transport.consumed_temporaries.pop()
-            if not any(queue in other.declared for other in self._connected()):
+        while transport.owned_queues:
+            queue = transport.owned_queues.pop()
+            others = [other for other in self._connected() if queue in other.declared]
+            if others:
+                others[0].owned_queues.add(queue)
+            else:
                 self.delete_queue(queue)
 
     def bind(self, queue: str, exchange: str, key: str, kind: str) -> None:
+        if (earlier := self.kinds.get(exchange, kind)) != kind:
+            warn_once(f"the exchange {exchange!r} is declared as both {earlier} and {kind}, so tasks may be misrouted")
         self.kinds[exchange] = kind
         self._by_exchange.setdefault(exchange, {})[queue, key] = matcher(kind, key)
 
@@ -50,8 +56,10 @@ class TaskBindings:
         for bindings in self._by_exchange.copy().values():
             for binding in [binding for binding in bindings.copy() if binding[0] == queue]:
                 bindings.pop(binding, None)
-        for holder in (self, *self._connected()):
-            holder.declared.pop(queue, None)
+        self.declared.pop(queue, None)
+        for transport in self._connected():
+            if queue not in transport.feeds:
+                transport.declared.pop(queue, None)
         self._clear_declaration_caches()
 
     def delete_exchange(self, exchange: str) -> None:

@@ -103,8 +103,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         warn_ignored(f"these arguments of the exchange {exchange!r}", options.get("arguments") or ())
         super().exchange_declare(exchange, type, *args, **options)
 
-    def exchange_delete(self, exchange: str, *args: Any, **options: Any) -> None:
-        self._bindings.delete_exchange(exchange)
+    def exchange_delete(self, exchange: str, if_unused: bool = False, *args: Any, **options: Any) -> None:
+        if not (if_unused and self._bindings.of(exchange)):
+            self._bindings.delete_exchange(exchange)
 
     def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
         return [(key, None, queue) for queue, key in self._bindings.of(exchange)]
@@ -130,6 +131,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
                 self._bindings.declared[name] = declaration
             elif is_reply_queue(name):
                 self._bind_feed(name, reply_binding(self._session.names, "", name))
+            elif exclusive:
+                self._transport.owned_queues.add(name)
         elif not self._has_queue(name):
             raise _not_found("queue", name)
         declared = _DeclareOk(name, partial(self._size, name))
@@ -141,6 +144,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
     ) -> None:
         warn_ignored(f"these binding arguments of the queue {queue!r}", arguments or ())
+        if exchange and not self._kind(exchange) and (configured := self._configured(exchange)):  # it has no_declare
+            self._bindings.kinds[exchange] = configured[0].kind
         if (binding := self._feed_binding(queue, exchange or "", routing_key)) is None:
             exchange = exchange or _DEFAULT_EXCHANGE
             if not (kind := self._kind(exchange)):
@@ -275,7 +280,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             name = bound.queue.name
             is_bound = name in self._transport.declared and self._bindings.has(name, exchange, bound.key)
             if not is_bound and matches(bound.kind, bound.key, key):
-                self._bindings.kinds.setdefault(exchange, bound.kind)
                 queue = bound.queue(self)
                 queue.no_declare = False  # nobody else can have declared the bindings of this process
                 queue.declare()
@@ -364,7 +368,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             source = self._task_queue(queue)
             self._session.runtime.call(source.start, ring)
             if self._declaration(queue).temporary:
-                self._transport.consumed_temporaries.add(queue)
+                self._transport.owned_queues.add(queue)
         elif isinstance(source, Feed):
             source.listen(ring)
         self._by_tag[consumer_tag] = _Consumer(source, no_ack, callback)

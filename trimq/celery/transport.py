@@ -40,7 +40,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         self.declared: dict[str, Declaration] = {}
         self.configured = Configured(client)
         self.bindings = bindings_at(addresses_of(client))
-        self.consumed_temporaries: set[str] = set()
+        self.owned_queues: set[str] = set()
+        """The queues that end with this connection: the exclusive ones, and the temporary ones that it consumes."""
         self.feeds: dict[str, Feed] = {}
         self._session: Session | None = None
         self._doorbell: Doorbell | None = None
