@@ -96,8 +96,8 @@ class _Placement:
 
     tid: int = 0
     """The topic's local id when the route was fetched, or 0 if this replica group did not have the topic."""
-    local: tuple[int, int, int] = (0, 0, 0)
-    """The topic's local id, writable queue count and permission. A change here usually means one in other groups."""
+    local: Topic | None = None
+    """The topic in this replica group. Any update, even to equal values, may accompany a change in other groups."""
     requested: float = -math.inf
     learned: float = -math.inf
     groups: dict[str, tuple[int, float]] = field(default_factory=dict)
@@ -122,12 +122,11 @@ class KeyRouter:
     def needs_route(self, name: str, now: float) -> bool:
         """Return whether `learn` must be called before `choose`."""
         placement = self._placements.get(name)
-        outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local != self._local(name)
+        outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local is not self._local(name)
         return (outdated or bool(placement and placement.unknown)) and self._uses_route(name)
 
-    def _local(self, name: str) -> tuple[int, int, int]:
-        topic = self._tables.topics.get(name.encode())
-        return (0, 0, 0) if topic is None else (topic.tid, topic.write_count, topic.perm)
+    def _local(self, name: str) -> Topic | None:
+        return self._tables.topics.get(name.encode())
 
     def claim_refresh(self, name: str, now: float) -> bool:
         """Return whether the caller should refresh the route in the background. True at most once per `REFRESH_S`."""
@@ -148,7 +147,8 @@ class KeyRouter:
         if (known := self._placements.get(name)) is not None and now - known.learned >= REMEMBERED_S:
             known.groups = {group: row for group, row in known.groups.items() if row[1] < math.inf}
         placement = self._placement(name, now)
-        if placement.tid not in (0, tid := placement.local[0]):
+        tid = 0 if placement.local is None else placement.local.tid
+        if placement.tid not in (0, tid):
             placement.groups = {}  # the topic was deleted
         placement.tid = tid
         there = {

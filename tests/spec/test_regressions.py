@@ -136,6 +136,11 @@ def test_a_message_group_follows_a_topic_that_shrinks() -> None:
     check(CreateTopic(queues=2), *keys, RemoveQueue(), *keys)
 
 
+def test_a_message_group_follows_an_extension_that_ends_with_the_same_local_queues() -> None:
+    begun = CreateTopic(only_on="broker-a"), Join(mode="pop-key"), SendByGrpc(key="k1")
+    check(*begun, AddQueues(), RemoveQueue(), SendByGrpc(key="k2", handling="fail once"), Send(key="k2"))
+
+
 def test_a_purge_deletes_the_messages_that_follow_a_move() -> None:
     check(
         CreateTopic(kind="logical"), Send(), MoveQueue(), Join(mode="pop"), Leave(), Send(), Purge(), Join(mode="pop")
