@@ -169,7 +169,7 @@ class ProgressAdmin(Component):
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
         now_ms, used_ms = self._clock.wall_ms(), self._state.change_times.used.get(group.gid, 0)
-        backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None)
+        backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None, remote=True)
         async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
             pulled = self._commits.pulled_to(group.name, info.name, row.queue.number)

@@ -14,13 +14,16 @@ member which pulls has finished past its committed offset count unless its hold 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+import trio
 from msgspec import structs
 
 from broker.consuming.cursor import LeaseCount
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
 from broker.filter.selection import FilterCache, FilterError
+from broker.log.requests import Refused
 from broker.metadata import retry_topics
 from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.subscriptions import Subscription
@@ -42,6 +45,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Backlog", "QueueBacklog", "Unprocessed"]
 
+REMOTE_S: Final = 0.25
+"""How long a topic's count waits for former owners. The owner also asks them periodically."""
 STARTS_MAX: Final = 65_536
 """The maximum number of cached start offsets of pattern subscriptions."""
 
@@ -138,17 +143,28 @@ class Backlog:
         return list({each.tid: each for each in (*found, *retries) if each is not None}.values())
 
     async def of(
-        self, group: GroupInfo, topic: Topic, budget: ScanBudget, origins: Collection[bytes] | None = None
+        self,
+        group: GroupInfo,
+        topic: Topic,
+        budget: ScanBudget,
+        origins: Collection[bytes] | None = None,
+        *,
+        remote: bool = False,
     ) -> list[QueueBacklog]:
         """Return a group's backlog in each queue of a topic that this replica group serves.
 
-        For the group's own retry topic, `origins` limits the count to the retries of those topics.
+        For the group's own retry topic, `origins` limits the count to the retries of those topics. With `remote`, ask
+        the former owners of logical queues what they have deleted. Otherwise that is known only from earlier requests.
         """
         subscription, by_pattern = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
+        deadline = trio.current_time() + REMOTE_S
         async for queue in Sliced(self._queues.served(topic), 64):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+            if remote and start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
+                with trio.move_on_at(deadline), suppress(Refused):
+                    start = max(start, await queue.first_offset())
             found.append(await self._of_queue(group, queue, wanted, start, (0, queue.bounds()[1]), budget))
         if found and topic.name == names.retry_topic(group.name):
             found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))

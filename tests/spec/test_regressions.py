@@ -141,6 +141,12 @@ def test_a_message_group_follows_an_extension_that_ends_with_the_same_local_queu
     check(*begun, AddQueues(), RemoveQueue(), SendByGrpc(key="k2", handling="fail once"), Send(key="k2"))
 
 
+def test_the_lag_omits_what_a_former_owner_has_purged() -> None:
+    sent = CreateTopic(kind="logical"), Join(), Leave(), SendBatch()
+    check(*sent, Purge(), MoveQueue(), CheckLag())
+    check(*sent, MoveQueue(), Purge(), CheckLag())
+
+
 def test_a_purge_deletes_the_messages_that_follow_a_move() -> None:
     check(
         CreateTopic(kind="logical"), Send(), MoveQueue(), Join(mode="pop"), Leave(), Send(), Purge(), Join(mode="pop")
