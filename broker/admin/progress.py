@@ -97,7 +97,7 @@ class ProgressAdmin(Component):
         topics = [self._state.topics.get(name.encode()) for name in header.topics()]
         if header.retries:
             topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
-        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
+        budget, lookups = await self._backlog.begin(remote=True), iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
         page, listed = Page(request.ext), [each for each in topics if each is not None]
         if not topics:
@@ -118,7 +118,7 @@ class ProgressAdmin(Component):
     @route(RequestCode.GET_BROKER_CONSUME_STATS, right=INSPECT)
     async def all_progress(self, request: Request) -> bytes:
         """Return every consumer group's progress, in one table per topic. Backups read their offsets from it."""
-        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
+        budget, lookups = await self._backlog.begin(remote=True), iter(range(TIMES_MAX))
         page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
         first = (page.after or "").partition("\t")[0]
         for group in self._state.groups.starting_at(first):
@@ -169,7 +169,7 @@ class ProgressAdmin(Component):
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
         now_ms, used_ms = self._clock.wall_ms(), self._state.change_times.used.get(group.gid, 0)
-        backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None, remote=True)
+        backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None)
         async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
             pulled = self._commits.pulled_to(group.name, info.name, row.queue.number)

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["Backlog", "QueueBacklog", "Unprocessed"]
 
 REMOTE_S: Final = 0.25
-"""How long a topic's count waits for former owners. The owner also asks them periodically."""
+"""How long one request waits for former owners in all. The owner also asks them periodically."""
 STARTS_MAX: Final = 65_536
 """The maximum number of cached start offsets of pattern subscriptions."""
 
@@ -126,10 +126,10 @@ class Backlog:
         self._counts = FilterCounts(index)
         self._pattern_starts: dict[tuple[int, int], int] = {}
 
-    async def begin(self) -> ScanBudget:
-        """Prepare for a request, and return the budget to pass to `of`."""
+    async def begin(self, *, remote: bool = False) -> ScanBudget:
+        """Prepare for a request, and return the budget to pass to `of`. With `remote`, it may ask other brokers."""
         await self._delayed.refresh()
-        return ScanBudget()
+        return ScanBudget(remote_s=REMOTE_S if remote else 0.0)
 
     async def topics(self, group: GroupInfo) -> list[Topic]:
         """Return the topics in which a group can have a backlog: its subscribed topics and its retry topics."""
@@ -143,28 +143,19 @@ class Backlog:
         return list({each.tid: each for each in (*found, *retries) if each is not None}.values())
 
     async def of(
-        self,
-        group: GroupInfo,
-        topic: Topic,
-        budget: ScanBudget,
-        origins: Collection[bytes] | None = None,
-        *,
-        remote: bool = False,
+        self, group: GroupInfo, topic: Topic, budget: ScanBudget, origins: Collection[bytes] | None = None
     ) -> list[QueueBacklog]:
         """Return a group's backlog in each queue of a topic that this replica group serves.
 
-        For the group's own retry topic, `origins` limits the count to the retries of those topics. With `remote`, ask
-        the former owners of logical queues what they have deleted. Otherwise that is known only from earlier requests.
+        For the group's own retry topic, `origins` limits the count to the retries of those topics.
         """
         subscription, by_pattern = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
-        deadline = trio.current_time() + REMOTE_S
         async for queue in Sliced(self._queues.served(topic), 64):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
-            if remote and start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
-                with trio.move_on_at(deadline), suppress(Refused):
-                    start = max(start, await queue.first_offset())
+            if start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
+                start = max(start, await _first_offset(queue, budget))
             found.append(await self._of_queue(group, queue, wanted, start, (0, queue.bounds()[1]), budget))
         if found and topic.name == names.retry_topic(group.name):
             found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
@@ -288,6 +279,16 @@ class Backlog:
 
     def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
         return list(self._state.rows.get(REDRIVEN, (group.gid, queue.key)) or ())
+
+
+async def _first_offset(queue: Queue, budget: ScanBudget) -> int:
+    """Return a moved queue's first offset according to its former owners, or 0 if they do not respond in time."""
+    if queue.key not in budget.first_offsets and budget.remote_s > 0:
+        budget.first_offsets[queue.key] = 0
+        with trio.move_on_after(budget.remote_s) as scope, suppress(Refused):
+            budget.first_offsets[queue.key] = await queue.first_offset()
+        budget.remote_s = scope.deadline - trio.current_time()
+    return budget.first_offsets.get(queue.key, 0)
 
 
 def _holds_dead_letters(topic: Topic) -> bool:

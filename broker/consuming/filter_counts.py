@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -44,6 +44,10 @@ class ScanBudget:
     steps: int = 64
     reads: bool = True
     """Whether the request may wait for the disk at all."""
+    remote_s: float = 0.0
+    """How long it may still wait for the former owners of logical queues."""
+    first_offsets: dict[int, int] = field(default_factory=dict)
+    """The first offsets that those have reported, by queue key."""
 
     def spend(self) -> bool:
         self.steps -= 1
