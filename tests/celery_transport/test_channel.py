@@ -349,6 +349,15 @@ def test_an_exclusive_queue_ends_with_the_last_connection_that_declared_it(url: 
         send(url, "late", exchange="jobs", routing_key="feed")
 
 
+def test_a_durable_queue_may_reuse_the_name_of_an_exclusive_one(url: str) -> None:
+    with Connection(url) as connection:
+        for exclusive in (True, False):
+            Queue("audit", Exchange("jobs"), "feed", exclusive=exclusive)(connection).declare()
+    send(url, "sent", exchange="jobs", routing_key="feed")
+    with reading(url, "audit") as reader:
+        assert reader.words() == ["sent"]
+
+
 def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:
     replies = Queue(str(uuid.uuid3(uuid.NAMESPACE_OID, url)), auto_delete=True)
     with Connection(url) as connection:

@@ -34,9 +34,11 @@ class TaskBindings:
     def disconnect(self, transport: Any) -> None:
         """Forget the temporary queues that end with a connection, or leave them to another that has declared them."""
         self._transports.pop(id(transport), None)
-        while transport.owned_queues:
-            queue = transport.owned_queues.pop()
-            others = [other for other in self._connected() if queue in other.declared]
+        owned, transport.owned_queues = transport.owned_queues.copy(), set()
+        for queue in owned:
+            if not self.declared.get(queue, Declaration()).temporary:
+                continue  # a feed, or declared as durable since
+            others = [other for other in self._connected() if queue in other.declared or queue in other.owned_queues]
             if others:
                 others[0].owned_queues.add(queue)
             else:
@@ -60,6 +62,7 @@ class TaskBindings:
         for transport in self._connected():
             if queue not in transport.feeds:
                 transport.declared.pop(queue, None)
+                transport.owned_queues.discard(queue)
         self._clear_declaration_caches()
 
     def delete_exchange(self, exchange: str) -> None:
