@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from broker.store.commit_log import CommitLog
     from broker.store.fs import FileSystem
 
-__all__ = ["DIRECTORY", "DivergedMessages"]
+__all__ = ["DIRECTORY", "DivergedMessages", "delete_copy_of"]
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,23 @@ _NAME: Final = re.compile(r"(\d+-\d+)-(\d+)\.records")
 _POLL_S: Final = 1.0
 _PROBE_TIMEOUT_S: Final = 2.0
 _READ_BYTES: Final = 1 << 20
+
+
+async def delete_copy_of(commit_log: CommitLog, fs: FileSystem) -> None:
+    """Delete what was saved from this very log, because it becomes the group's. Raises OSError."""
+    last = commit_log.last
+    for path in await _saved_files(fs):
+        if path.startswith(f"{DIRECTORY}/{last.term}-{last.index}-"):
+            await fs.unlink(path)
+            await fs.sync_dir(DIRECTORY)
+
+
+async def _saved_files(fs: FileSystem) -> dict[str, int]:
+    try:
+        names = await fs.listdir(DIRECTORY)
+    except FileNotFoundError:
+        names = []
+    return {f"{DIRECTORY}/{name}": int(found[2]) for name in names if (found := _NAME.fullmatch(name))}
 
 
 class DivergedMessages:
@@ -133,11 +150,7 @@ class DivergedMessages:
 
     async def _list(self) -> None:
         async with self._saving:
-            try:
-                names = await self._fs.listdir(DIRECTORY)
-            except FileNotFoundError:
-                names = []
-            self.files = {f"{DIRECTORY}/{name}": int(found[2]) for name in names if (found := _NAME.fullmatch(name))}
+            self.files = await _saved_files(self._fs)
 
     async def _probe(self, index: int) -> bool | None:
         leader, entry = self._leader(), self._log.entry_id(index)

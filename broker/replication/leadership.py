@@ -54,7 +54,7 @@ from raft.core.types import Role as CoreRole
 from raft.group import RaftGroup
 from raft.log_writer import STALLED_S
 from raft.storage import LogStorage, StorageDamaged
-from trimq.wire.body.group import INCOMPLETE
+from trimq.wire.body.group import DIVERGED, INCOMPLETE
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
@@ -449,8 +449,9 @@ def replica_status(
     if has_diverged and group is not None and not failure:
         health = StorageHealth.DAMAGED
         detail = (
-            "diverged from its replica group; to replace its log with the group's, run "
-            f"{advice(group.settings.group, node_id)}"
+            f"{DIVERGED}; to replace its log with the group's, run {advice(group.settings.group, node_id)}"
+            if leader.leader_id
+            else f"{DIVERGED}, and has no leader to copy a log from"
         )
     return ReplicatorStatus(
         strategy=strategy,

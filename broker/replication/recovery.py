@@ -20,6 +20,7 @@ import trio
 
 from broker.metadata.ops import decode_payload
 from broker.replication.config import GroupConfig
+from broker.replication.diverged import delete_copy_of
 from broker.replication.fence import fenced_from, lift_fence
 from broker.replication.master_slave.rules import detail_of
 from broker.replication.membership import decode_membership
@@ -29,7 +30,7 @@ from broker.store.commit_log import CommitLog, open_commit_log
 from broker.store.entry import EntryKind
 from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
-from broker.store.identity import LogTrust, record_incarnation
+from broker.store.identity import LogTrust, last_incarnation, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
 from broker.store.scrub import scrub_once
 from broker.store.tier import TieredFiles
@@ -146,6 +147,10 @@ class Survivor:
         await scrub_once(self.log, bytes_per_s=inf, moved=moved, waits=False)
         _require_intact(self.log)
 
+    async def _has_diverged(self) -> bool:
+        at = (await last_incarnation(self._fs, self.config.boot_id)).diverged_at
+        return at is not None and self.log.entry_id(at.index) == at
+
     async def recover(self, rng: random.Random) -> None:
         """Make this store the group's only member, at its configured address. Raises `OSError`."""
         config, state, last = self.config, self._hard.state, self.log.last
@@ -157,6 +162,8 @@ class Survivor:
         alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term)
         state = StoredState(term, SPENT_VOTE, state.starts + 1, True, uuid, config.cluster, config.group)
 
+        if await self._has_diverged():
+            await delete_copy_of(self.log, self._fs)
         if self.others:
             await write_whole(self._fs, FORMER_PATH, [f"{each.client_address}\n".encode() for each in self.others])
         await write_whole(self._fs, TIME_PATH, [b"%d\n" % self._clock.wall_ms()])

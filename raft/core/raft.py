@@ -39,7 +39,7 @@ in exactly this order:
 2. Check that the entries committed here match the leader's. Equal CRCs imply equal prefixes, so one comparison is
    enough, at the last index that the request and the local committed log share. If they differ, the group continued
    without entries that were committed here, and this log has diverged: accept no entries, send no reply, and never vote
-   again (`_mark_diverged`). If they match and `prev` is below `commit`, acknowledge what is verified and change
+   again (`_on_conflict`). If they match and `prev` is below `commit`, acknowledge what is verified and change
    nothing.
 3. If the term at `prev` differs, reject the request. The hint is the largest local (index, term) that could still
    match.
@@ -212,11 +212,11 @@ class RaftCore:
         self.proven = self.commit == 0
         """Whether all locally committed entries have matched a leader's log in this incarnation and may be served."""
         self.divergence = ""
-        """Evidence that this log has diverged from the group's history (`_mark_diverged`), or "" if there is none."""
+        """Evidence that this log has diverged from the group's history (`_on_conflict`), or "" if there is none."""
         self.diverged_at = ZERO
         """The local entry that conflicts with the group's history."""
-        self._ignored_term = -1
-        """A term whose leader contradicted its own entries. Its appends and heartbeats are ignored."""
+        self._dispute: tuple[EntryId, EntryId] | None = None
+        """A local entry and the leader's uncommitted one, which differ although they have one index and one term."""
         self._ack_unverified = False
         """Whether the latest acknowledgement exceeds the verified index, only to move the leader's probe forward."""
         self._clear_at = -1
@@ -863,7 +863,8 @@ class RaftCore:
             # Send the higher term to the stale leader, or PreVote and stickiness could lock this replica out forever.
             self._reject(request)
             return
-        if request.term == self._ignored_term:
+        if (dispute := self._dispute_in(request.term)) and self.health != Health.IMPAIRED:
+            self._on_conflict(*dispute, request)
             return
         self._follow(request.term, request.sender)
         self.leader_commit = request.commit
@@ -876,12 +877,12 @@ class RaftCore:
         ):
             return
         if not self._prev_matches(request):
-            if not self.divergence and request.term != self._ignored_term:
+            if not (self.divergence or self._dispute_in(request.term)):
                 self._reject(request)
             return
         check_chain(request.prev, request.entries)
         verified = request.prev.index + len(request.entries)
-        if not self._take(request.entries):
+        if not self._take(request):
             return
         self._verify(verified)
         self._note_commit(min(request.commit, verified))
@@ -900,7 +901,7 @@ class RaftCore:
         if own is not None:
             theirs = EntryId.of(prev if shared == prev.index else request.entries[shared - prev.index - 1])
             if own != theirs:
-                self._mark_diverged(own, theirs, request.sender)
+                self._on_conflict(own, theirs, request)
                 return True
             self._verify(shared)
         if prev.index == self.commit:
@@ -923,23 +924,29 @@ class RaftCore:
             self.proven = True
             self._ack_unverified = False
 
-    def _mark_diverged(self, own: EntryId, theirs: EntryId, leader: NodeId) -> None:
+    def _dispute_in(self, term: int) -> tuple[EntryId, EntryId] | None:
+        return self._dispute if self._dispute is not None and self._dispute[0].term == term == self.term else None
+
+    def _on_conflict(self, own: EntryId, theirs: EntryId, request: AppendRequest) -> None:
         """Mark this log as diverged from the group's history. The replica stops appending, acknowledging and voting.
 
-        The exception is a leader that contradicts an entry that it wrote itself in the current term. Then it is the
-        leader that was rolled back (to a snapshot of its running machine), and this replica only stops following it.
+        If both entries are of the current term, either side may be wrong: the leader was rolled back to a snapshot of
+        its running machine, or an old copy of a store voted again in this term. The majority decides. This replica
+        stops following the leader, and has diverged only once that leader commits its entry without it.
         """
         difference = (
-            f"entry {own.index} has term {own.term} here (CRC {own.crc:08x}), but on leader {leader} it has term "
-            f"{theirs.term} (CRC {theirs.crc:08x})"
+            f"entry {own.index} has term {own.term} here (CRC {own.crc:08x}), but on leader {request.sender} it has "
+            f"term {theirs.term} (CRC {theirs.crc:08x})"
         )
         if not self.rules.keeps_committed(self):
             raise InvariantBroken("S4", difference)
-        if own.term == theirs.term == self.term:
-            self._ignored_term = self.term
+        if own.term == theirs.term == self.term and request.commit < theirs.index:
+            self._dispute = own, theirs
             self._contact_ms = None
             self.leader = NO_NODE
             return
+        self._dispute = None
+        self._follow(request.term, request.sender)
         self.divergence, self.diverged_at = difference, own
         self.health = Health.DAMAGED
         self._suspect = True
@@ -951,23 +958,23 @@ class RaftCore:
         if own is None or own.term != request.prev.term:
             return False
         if own != request.prev:
-            self._mark_diverged(own, request.prev, request.sender)
+            self._on_conflict(own, request.prev, request)
             return False
         return True
 
-    def _take(self, entries: Sequence[EntryLike]) -> bool:
+    def _take(self, request: AppendRequest) -> bool:
         """Append the new entries, truncating any that conflict (step 5 in the module docstring).
 
         Return False if the log has diverged, or if a conflict at or below `commit` requires rewinding the store
         (`Ready.rewind`).
         """
-        skip = 0
+        entries, skip = request.entries, 0
         for entry in entries:
             own = self.log.entry_id(entry.index)
             if own is None or own.term != entry.term:
                 break
             if own.crc != entry.crc:
-                self._mark_diverged(own, EntryId.of(entry), self.leader)
+                self._on_conflict(own, EntryId.of(entry), request)
                 return False
             skip += 1
         fresh = entries[skip:]
@@ -1021,13 +1028,13 @@ class RaftCore:
 
     @property
     def _reported_health(self) -> Health:
-        """The health to put in replies. SUSPECT keeps the leader from counting an unverified acknowledgement."""
-        return Health.SUSPECT if self._ack_unverified and self.health == Health.OK else self.health
+        """The health for replies. A leader does not count a SUSPECT peer, and keeps sending it the commit index."""
+        if self._dispute_in(self.term) or (self._ack_unverified and self.health == Health.OK):
+            return Health.SUSPECT
+        return self.health
 
     def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        if heartbeat.term == self._ignored_term:
-            return
-        if heartbeat.term >= self.term:
+        if heartbeat.term >= self.term and not self._dispute_in(heartbeat.term):
             self._follow(heartbeat.term, heartbeat.sender)
             self.leader_commit = heartbeat.commit
             if self.health in (Health.OK, Health.SUSPECT, Health.FULL):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import random
 from base64 import b64decode
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from trio.testing import MockClock
 
 import trimq
 from broker.config import Strategy
+from broker.stopped_stores import open_stopped
 from broker.store.fs import read_whole
 from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import open_user
@@ -78,6 +81,55 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
 
         await trio.Path(file).write_bytes(b"not records")
         assert (await site.run(f"admin diverged list {file}")).exit_code == 1
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+@pytest.mark.parametrize("count", [1, 9])
+async def test_two_histories_in_one_term_are_reported_and_the_advice_keeps_the_newer(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, order, count
+) -> None:
+    async def send(body, times):
+        async with open_user(site.world, (await site.a.ready()).replica().address) as user:
+            for _ in range(times):
+                assert (await user.send("T", body)).code == 0
+        await trio.sleep(1)
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.a.ready()
+        witness, restored, absent = nodes = [site.a.nodes[number] for number in order]
+        for node in nodes:
+            await node.kill()
+        disk = site.world.disk(f"n{restored.number}/broker-a")
+        backup = copy_of(disk)
+        await witness.start()
+        await restored.start()
+        await send(b"old", 5)
+        await witness.kill()
+        await restored.kill()
+        bring_back(disk, backup)  # it votes a second time in that term
+        await restored.start()
+        await absent.start()
+        await send(b"new", count)
+        await witness.start()
+        await trio.sleep(10)
+
+        findings = json.loads((await site.run("doctor --json")).stdout)
+        if any("has no leader" in each["what"] for each in findings):
+            assert any("choose a history" in each["next"] for each in findings)
+            for node in nodes:
+                await node.stop()
+            async with open_stopped(site.a.config(absent.number, 0), site.world.env(absent.ip, "1")) as survivor:
+                await survivor.recover(random.Random(1))
+            await absent.start()
+        else:
+            command = f"broker trust-log broker-a n{witness.number} --accept-loss"
+            assert any(command in each["seen"] for each in findings)
+            await site.succeed(command)
+            await trio.sleep(10)
+            assert [saved for _, saved in witness.replica().replicator.status().diverged] == [5]
+        await trio.sleep(15)
+        assert await bodies(site) == [b"new"] * count
+        assert absent.replica().replicator.status().diverged == (), "to resend those would store them twice"
 
 
 async def test_an_unacknowledged_tail_is_no_divergence(

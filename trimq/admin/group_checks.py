@@ -9,7 +9,7 @@ from trimq.admin.machines import VOTERS_MIN, shortcoming
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.admin.replica_settings import differences, keeps_less
 from trimq.plural import plural
-from trimq.wire.body.group import INCOMPLETE, ReplicaStatus
+from trimq.wire.body.group import DIVERGED, INCOMPLETE, ReplicaStatus
 
 __all__ = ["FAILOVERS_MAX", "of_group"]
 
@@ -242,6 +242,14 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
         causes.append(f"{len(silent)} of {total} replicas not responding: {', '.join(silent)}")
     if emptied:
         causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
+    if diverged := [node for node, each in sorted((group.replicas or {}).items()) if each.detail.startswith(DIVERGED)]:
+        causes.append(f"{len(diverged)} of {total} logs diverged: {', '.join(diverged)}")
+        command = (
+            "start any node that is down. If no leader is elected, stop all nodes, and choose a history: trimq broker "
+            f"recover DIRECTORY --broker {group.name} --dry-run shows each one's last write. Save the other with trimq "
+            "backup --store, and recover one store"
+        )
+        return Finding(what, "; ".join(causes), command)
     empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
     surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
     intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too

@@ -138,7 +138,7 @@ def test_truncation_below_commit_stops_the_replica() -> None:
     assert cluster["b"].core.commit == 2
     core = cluster["b"].core
     with pytest.raises(InvariantBroken, match="S10"):
-        core._take(other[1:])
+        core._take(AppendRequest(2, "a", "b", EntryId.of(other[0]), EntryId.of(other[1]), 2, 0, tuple(other[1:])))
     assert core.last == EntryId.of(log[1])
 
 

@@ -107,3 +107,18 @@ def test_a_leader_that_contradicts_itself_is_followed_no_more() -> None:
     cluster["a"].crash()
     cluster.await_leader()
     assert b.disk.read(4, 6) == entries
+
+
+def test_a_conflict_within_the_term_is_a_divergence_once_the_leader_commits_its_entry() -> None:
+    cluster, b = committed(*"vwxyz")
+    other = seal(entry(b, 3), 1, "other")
+    assert invoke(b, entry(b, 3), [other], term=1, leader="a", commit=3) == []
+    sent = len(cluster.trace)
+    b.step(Heartbeat(1, "a", "b", 3, 1, b.core.starts))
+    assert [m.health for m in cluster.trace[sent:] if isinstance(m, HeartbeatReply)] == [Health.SUSPECT]
+    assert invoke(b, entry(b, 2), [], term=1, leader="a", commit=3) == []
+    assert b.core.health == Health.OK
+
+    cluster.checker.diverged.add("b")
+    assert invoke(b, entry(b, 2), [], term=1, leader="a", commit=4) == []
+    assert (b.core.health, b.core.diverged_at, b.core.leader) == (Health.DAMAGED, entry(b, 4), "a")
