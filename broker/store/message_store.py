@@ -38,7 +38,7 @@ from broker.store.log_files import STRIP_BYTES
 from broker.store.log_reader import SegmentInfo
 from broker.store.pulls import Found, NeedDisk, PropertyTest, Pulls
 from broker.store.queue_index import IndexDamaged, IndexFile, IndexSegment, QueueIndex
-from broker.store.retention import RetentionConfig, SealedSegment, expired
+from broker.store.retention import KEEP_SEGMENTS, RetentionConfig, SealedSegment, expired
 from broker.store.scrub import SCRUB_BYTES_PER_S, scrub
 from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
@@ -513,6 +513,14 @@ class MessageStore:
                 pause = min(2 * pause, config.snapshot_every_s)
                 if grown >= config.snapshot_every_bytes:
                     self._grown.set()
+
+    @property
+    def needs_entry(self) -> bool:
+        """Whether retention waits for a second snapshot of old segments, which only another entry can bring."""
+        if self._snapshots[:1] != [self.log.last.index]:
+            return False
+        sealed, covered = self.log.sealed_segments(), min(self._snapshots[1:], default=0)
+        return len(sealed) >= KEEP_SEGMENTS and sealed[-KEEP_SEGMENTS].last_index > covered
 
     async def run_retention(self) -> None:
         """Periodically remove the segments that have expired or that no longer fit on the disk."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-__all__ = ["RetentionConfig", "SealedSegment", "expired"]
+__all__ = ["KEEP_SEGMENTS", "RetentionConfig", "SealedSegment", "expired"]
 
 KEEP_SEGMENTS: Final = 2
 """Always keep this many segments, so that a follower that was briefly offline can catch up from the log."""

@@ -23,7 +23,7 @@ from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, leader_task, on_term_begin
 from broker.log.admission import Admission
 from broker.log.requests import OutcomeUnknown
-from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, Op, Trim, key_of, queue_of, tid_of
+from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, OffsetsPut, Op, Trim, key_of, queue_of, tid_of
 from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.row_kinds import TRIMMED
 from broker.metadata.state import GroupState
@@ -138,6 +138,8 @@ class TopicRetention(Component):
                 )
         while True:
             await trio.sleep(TRIM_EVERY_S)
+            if self._store.needs_entry:  # or a disk that is too full for sends would stay so
+                await self._admission.apply([OffsetsPut(())])
             if self._state.settings.feature_level < TRIM_LEVEL:
                 continue
             for info in [topic async for topic in Sliced(self._state.topics.all(), 4_096) if any(topic.limits)]:

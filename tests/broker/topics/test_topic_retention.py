@@ -135,6 +135,22 @@ async def test_on_a_nearly_full_disk_consumers_continue_and_a_purge_unblocks_pro
         assert len(messages(await user.pull("kept", 0, 0))) == 1, "its segment stays"
 
 
+async def test_a_disk_that_fills_between_two_snapshots_is_freed_without_another_write(autojump_clock: object) -> None:
+    async with open_local(segment_bytes=1 << 20) as (replica, user, _):
+        replica.store.fs.capacity = 16 << 20
+        for _ in range(2):
+            await user.send("T", b"x")
+            await trio.sleep(65)
+        while not replica.store.closed_to_producers:
+            await user.send("T", bytes(50_000))
+            await trio.sleep(0.1)
+        await until(lambda: not replica.store.closed_to_producers, 140)
+        last = replica.store.log.last
+        await trio.sleep(200)
+        assert replica.store.log.last == last, "an idle log does not keep growing"
+        assert (await user.send("T", b"again")).code == 0
+
+
 async def test_a_leader_refuses_only_when_no_majority_has_free_space_without_it(autojump_clock: object) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
