@@ -32,7 +32,7 @@ from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
 from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
-from trimq.security_keys import TLS_DISABLED, Protection, check_ignored, check_tls
+from trimq.security_keys import TLS_DISABLED, Protection, check_ignored, check_tls, is_off
 from trimq.typed_text import Settings, read_settings, real_path
 from trimq.typed_values import ConfigError, InvalidValue, Parser, address, known_key, milliseconds, nearest, parts
 from trimq.wire.signature import Credentials, account
@@ -677,7 +677,7 @@ class BrokerConfig:
         if self.peers_proven and self.inner_account is None:
             raise ConfigError("peerAuthenticationRequired = 'true': requires innerClientAuthenticationCredentials")
         if self.listen_port == 1:
-            raise ConfigError("listenPort = 1: must be 0, or at least 3")
+            raise ConfigError("listenPort = 1: must be 0, or at least 2")
         return self
 
     def _check_master_slave(self) -> None:
@@ -765,7 +765,8 @@ def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] |
             name, parser, _ = _SPELLINGS[known]
             found[name] = parser.parse(key, value)
         elif known in REFUSED:
-            continue
+            if not is_off(value):  # such as "yes", which earlier releases accepted
+                idle.setdefault(REFUSED[known][1], []).append(key)
         elif (reason := NO_EFFECT.get(known)) is not None:
             idle.setdefault(reason, []).append(key)
         else:

@@ -14,7 +14,7 @@ from typing import Final
 from trimq.remoting.tls import ServerTls
 from trimq.typed_values import ConfigError, nearest, plain
 
-__all__ = ["TLS_DISABLED", "Protection", "check_ignored", "check_tls"]
+__all__ = ["TLS_DISABLED", "Protection", "check_ignored", "check_tls", "is_off"]
 
 TLS_DISABLED: Final = "no effect: the paths in tls.server.* (tls.server.mode is disabled)"
 
@@ -55,13 +55,17 @@ class Protection:
     """Whether it verifies other servers' certificates, or None if it connects to no other server."""
 
 
+def is_off(value: str) -> bool:
+    return plain(value).lower() in _OFF
+
+
 def check_ignored(key: str, value: str, known: Iterable[str], provided: Protection) -> None:
     """Raise `ConfigError` if ignoring this key would leave the server less protected than the key requests.
 
     The error never includes the value.
     """
     hint, value = nearest(key, known), plain(value)
-    if value.lower() in _OFF or _HARMLESS.fullmatch(key.lower()):
+    if is_off(value) or _HARMLESS.fullmatch(key.lower()):
         return
     if provided.tls_disabled and key.lower().startswith("tls.server."):
         return

@@ -130,6 +130,15 @@ def test_contradictory_or_unsupported_settings_fail_startup(settings: dict[str, 
         parse_settings(settings)
 
 
+@pytest.mark.parametrize("key", ["useTLS", "enableControllerMode"])
+def test_other_ways_to_enable_an_unsupported_setting_are_logged(key) -> None:
+    for value in ("yes", "On", "1", "ture"):
+        (notice,) = parse_settings({key: value}).notices
+        assert notice.startswith(f"no effect: {key} (")
+    for value in ("false", "No", "0", "", "false # not yet"):
+        assert parse_settings({key: value}).notices == ()
+
+
 def test_the_letter_case_of_keys_does_not_count() -> None:
     loaded = parse_settings({"BrokerName": "b", "LISTENPORT": "1234", "MapedFileSizeCommitLog": "64MiB"})
     assert (loaded.config.broker_name, loaded.config.listen_port, loaded.config.segment_bytes) == ("b", 1234, 64 << 20)

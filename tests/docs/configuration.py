@@ -35,7 +35,7 @@ HEAD = """\
 
 A broker reads one file per replica (`trimq-broker -c FILE`), and a name server at most one (`trimq-namesrv -c FILE`). A file has
 `key=value` lines as in RocketMQ, or TOML if its name ends in `.toml`. `deploy/conf` has complete examples. Keys are
-case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value starts a comment, except in a password.
+case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value and a space starts a comment, except in a password.
 After credentials, or an unquoted `storePathRootDir` or `kvConfigPath`, it is an error.
 
 An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged with the closest
@@ -64,7 +64,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "rmqAddressServerDomain": "the host in that URL",
         "rmqAddressServerSubGroup": "the last part of its path",
         "nodeProcess": "the files of a node or broker with different numbers run in [separate processes](deployment.md#use-several-cores)",
-        "listenPort": "the client port, from which the other ports are derived. 0 picks a free one",
+        "listenPort": "the client port, from which the other ports are derived. 0 picks a free one, and 1 is refused",
         "bindAddress": "the address to listen on",
         "brokerIP1": "the address advertised to clients: a host, or `host:port` if NAT maps the port. Defaults to the local address from which this host reaches its name server",
         "haListenPort": "master and slaves: the replication port; 0 means `listenPort` + 1",
@@ -92,7 +92,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "raftElectionMs": "the election timeout; at least four heartbeats. Raise it on machines that stall",
         "raftUnsafeAsyncFlush": "acknowledge before fsync, so a power loss can lose acknowledged messages. For benchmarks only",
         "inSyncReplicas": "SYNC_MASTER: how many replicas, including the master, must have a message before it is acknowledged",
-        "minInSyncReplicas": "master and slaves: reject sends when fewer replicas are in sync",
+        "minInSyncReplicas": "master and slaves: reject sends when fewer replicas are in sync. At most `inSyncReplicas`",
         "enableAutoInSyncReplicas": "lower `inSyncReplicas` to the number of replicas in sync, but not below `minInSyncReplicas`",
         "slaveTimeout": "how long a send waits for the slaves before it returns FLUSH_SLAVE_TIMEOUT",
         "syncFlushTimeout": "how long a send waits for fsync before it returns FLUSH_DISK_TIMEOUT",
@@ -305,7 +305,7 @@ def document() -> str:
     lines += [
         "## RocketMQ keys that prevent startup",
         "",
-        "trimq does not support these settings, and ignoring them would be unsafe.",
+        "trimq does not support these settings, and ignoring them would be unsafe. Other values than `true`, such as `yes`, have no\neffect, and are logged.",
         "",
     ]
     lines += ["| key | value | reason |", "|---|---|---|"]
