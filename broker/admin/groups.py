@@ -162,7 +162,8 @@ class GroupAdmin(Component):
 
         Without `cleanOffset`, its offsets are kept for a later group of the same name.
         """
-        name = request.ext.get("groupName", "")
+        if not (name := request.ext.get("groupName")):
+            raise Refused(ResponseCode.INVALID_PARAMETER, "the header field groupName is missing")
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")
         ops = deletion_ops(self._admission.view.tables, name, drop_offsets=clean)
         if token := request.ext.get(CLUSTER_WIDE, "")[:TOKEN_MAX]:
