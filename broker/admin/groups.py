@@ -52,7 +52,12 @@ from trimq.wire.body.running import consumer_table_body, read_queue_table, reset
 from trimq.wire.body.stats import ConnectionRow, ConsumerConnection, ProducerConnection, ProducerInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import CloneOffsetHeader, ConsumerConnectionHeader, ConsumerRequestHeader
+from trimq.wire.headers.admin import (
+    CloneOffsetHeader,
+    ConsumerConnectionHeader,
+    ConsumerRequestHeader,
+    DeleteGroupHeader,
+)
 from trimq.wire.headers.offset import ConsumerStatusHeader, ResetOffsetHeader
 from trimq.wire.signature import unsigned
 
@@ -162,8 +167,7 @@ class GroupAdmin(Component):
 
         Without `cleanOffset`, its offsets are kept for a later group of the same name.
         """
-        if not (name := request.ext.get("groupName")):
-            raise Refused(ResponseCode.INVALID_PARAMETER, "the header field groupName is missing")
+        name = DeleteGroupHeader.from_ext(request.ext).group_name
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")
         ops = deletion_ops(self._admission.view.tables, name, drop_offsets=clean)
         if token := request.ext.get(CLUSTER_WIDE, "")[:TOKEN_MAX]:

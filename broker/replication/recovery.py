@@ -218,9 +218,9 @@ async def _newest_ms(log: CommitLog) -> int:
     record = b""
     for index in range(log.last.index, log.first_index - 1, -1):
         entry = await log.load(index)
-        if entry.kind == EntryKind.MEMBERSHIP or not entry.control:
+        if entry.kind == EntryKind.MEMBERSHIP or not (entry.control or entry.record_count):
             continue
-        times.append(decode_payload(entry.control)[0])
+        times.append(decode_payload(entry.control)[0] if entry.control else unpack_record(entry.records).store_ms)
         if times[0] - times[-1] > STILL_MS:
             return times[0] if len(times) == 2 else times[-1]
         record = record or bytes(entry.records)

@@ -88,6 +88,12 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
 async def test_two_histories_in_one_term_are_reported_and_the_advice_keeps_the_newer(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, order, count
 ) -> None:
+    async def advises(text):
+        return text in (await site.run("doctor --json")).stdout
+
+    def stopped(node):
+        return open_stopped(site.a.config(node.number, 0), site.world.env(node.ip, "1"))
+
     async def send(body, times):
         async with open_user(site.world, (await site.a.ready()).replica().address) as user:
             for _ in range(times):
@@ -113,19 +119,22 @@ async def test_two_histories_in_one_term_are_reported_and_the_advice_keeps_the_n
         await witness.start()
         await trio.sleep(10)
 
-        findings = json.loads((await site.run("doctor --json")).stdout)
-        if any("has no leader" in each["what"] for each in findings):
-            assert any("choose a history" in each["next"] for each in findings)
+        if await advises("choose a history"):
+            last_writes = {}
             for node in nodes:
                 await node.stop()
-            async with open_stopped(site.a.config(absent.number, 0), site.world.env(absent.ip, "1")) as survivor:
+                async with stopped(node) as survivor:
+                    last_writes[node.number] = survivor.newest_ms
+            assert last_writes[absent.number] > last_writes[witness.number]
+            async with stopped(absent) as survivor:
                 await survivor.recover(random.Random(1))
             await absent.start()
         else:
-            command = f"broker trust-log broker-a n{witness.number} --accept-loss"
-            assert any(command in each["seen"] for each in findings)
-            await site.succeed(command)
-            await trio.sleep(10)
+            for node in (restored, witness) if await advises("has no leader and") else (witness,):
+                command = f"broker trust-log broker-a n{node.number} --accept-loss"
+                assert await advises(command)
+                await site.succeed(command)
+                await trio.sleep(10)
             assert [saved for _, saved in witness.replica().replicator.status().diverged] == [5]
         await trio.sleep(15)
         assert await bodies(site) == [b"new"] * count

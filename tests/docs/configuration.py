@@ -305,7 +305,7 @@ def document() -> str:
     lines += [
         "## RocketMQ keys that prevent startup",
         "",
-        "trimq does not support these settings, and ignoring them would be unsafe. Other values than `true`, such as `yes`, have no\neffect, and are logged.",
+        "trimq does not support these settings, and ignoring them would be unsafe. In place of `true`, a word such as `yes` is only\nlogged as having no effect.",
         "",
     ]
     lines += ["| key | value | reason |", "|---|---|---|"]

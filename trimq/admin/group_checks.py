@@ -244,16 +244,16 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
         causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
     if diverged := [node for node, each in sorted((group.replicas or {}).items()) if each.detail.startswith(DIVERGED)]:
         causes.append(f"{len(diverged)} of {total} logs diverged: {', '.join(diverged)}")
+    empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
+    surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
+    intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
+    if diverged and len(set(intact).difference(diverged)) <= len(group.voters) // 2:
         command = (
             "start any node that is down. If no leader is elected, stop all nodes, and choose a history: trimq broker "
             f"recover DIRECTORY --broker {group.name} --dry-run shows each one's last write. Save the other with trimq "
             "backup --store, and recover one store"
         )
-        return Finding(what, "; ".join(causes), command)
-    empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
-    surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
-    intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
-    if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
+    elif group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
         ends = {
             node: (each.lastTerm, each.last, -each.first)
             for node, each in (group.replicas or {}).items()

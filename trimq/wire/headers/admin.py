@@ -1,4 +1,4 @@
-"""Headers for admin tools: topics (17, 202), consumer groups (203, 208, 314, 345) and broker inspection.
+"""Headers for admin tools: topics (17, 202), consumer groups (203, 207, 208, 314, 345) and broker inspection.
 
 The inspection codes are 303, 307, 308, 309, 315, 321 and 9001. Codes 21, 28, 200 and 201 have no header fields.
 """
@@ -15,6 +15,7 @@ __all__ = [
     "ConsumerRequestHeader",
     "CorrectionOffsetHeader",
     "CreateTopicHeader",
+    "DeleteGroupHeader",
     "GroupStatusHeader",
     "PurgeTopicHeader",
     "QueryConsumeQueueHeader",
@@ -134,6 +135,12 @@ class TopicStatsHeader(Header, frozen=True, kw_only=True):
     """Code 202. The response is a `TopicStatsTable`."""
 
     topic: str
+
+
+class DeleteGroupHeader(Header, frozen=True, kw_only=True):
+    """Code 207."""
+
+    group_name: str
 
 
 class ConsumerConnectionHeader(Header, frozen=True, kw_only=True):
