@@ -106,6 +106,13 @@ def test_kombus_deadletter_queue_takes_unroutable_tasks(url: str) -> None:
         assert consume(app, "unroutable") == ["stray"]
 
 
+def test_the_deadletter_queue_takes_the_first_task_for_a_configured_exchange(url: str) -> None:
+    queues = [Queue("celery"), Queue("bound", Exchange("unused"), "key")]
+    with make_app(url, task_queues=queues, broker_transport_options={"deadletter_queue": "unroutable"}) as app:
+        app.send_task("note", ["stray"], exchange="unused", routing_key="nowhere")
+        assert consume(app, "unroutable") == ["stray"]
+
+
 # --- accounts
 
 
