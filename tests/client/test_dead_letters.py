@@ -90,6 +90,8 @@ def test_an_edited_letter_goes_to_its_topic_as_a_new_message(backend: str, names
             await bury(mq, topic, group, 1, attempts=1)
             (letter,) = await letters_of(mq, group)
             async with mq.admin.dead_letters(group) as letters:
+                with pytest.raises(trimq.BadRequest, match="'group' or 'topic'"):
+                    await anext(letters.redrive(to="another-topic"))
                 (done,) = [
                     each
                     async for each in letters.redrive(

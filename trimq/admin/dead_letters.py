@@ -484,7 +484,10 @@ class DeadLetters:
         size, most = 0, 1  # start with one, so a caller that stops after the first result has sent only one
         async with aclosing(self.read(again=False) if letters is None else _each(letters)) as source:
             async for letter in source:
-                some.append((letter, letter if edit is None else edit(letter)))
+                edited = letter if edit is None else edit(letter)
+                if to not in ("group", "topic", edited.topic):  # release 0.3 accepted the topic's name
+                    raise BadRequest(f"to={to!r} must be the word 'group' or 'topic'")
+                some.append((letter, edited))
                 size += len(letter.body)
                 if len(some) >= most or size >= AT_ONCE_BYTES:
                     for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
