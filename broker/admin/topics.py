@@ -371,7 +371,8 @@ class TopicAdmin(Component):
         for count, info in enumerate(page.select(self._state.topics.after(page.after), by_name), 1):
             if self._access.sees(request, TOPIC, info.name):
                 table[info.name] = config = self._listed(info)
-                page.size += len(config.to_json()) + (len(logical[info.name].to_json()) if info.name in logical else 0)
+                page.size += len(info.name) + len(config.to_json())
+                page.size += len(info.name) + len(logical[info.name].to_json()) if info.name in logical else 0
             if not count % 256:
                 await trio.lowlevel.checkpoint()
         mappings = {name: each for name, each in logical.items() if name in table}
