@@ -14,6 +14,7 @@ from tests.client.helpers.with_broker import BACKENDS, Names, run
 from trimq import blocking
 from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.cli.admin import command
+from trimq.errors import BadRequest
 
 
 async def bury(mq: trimq.Client, topic: str, group: str, count: int, *, attempts: int = 3) -> list[str]:
@@ -90,7 +91,7 @@ def test_an_edited_letter_goes_to_its_topic_as_a_new_message(backend: str, names
             await bury(mq, topic, group, 1, attempts=1)
             (letter,) = await letters_of(mq, group)
             async with mq.admin.dead_letters(group) as letters:
-                with pytest.raises(trimq.BadRequest, match="'group' or 'topic'"):
+                with pytest.raises(BadRequest, match="'group' or 'topic'"):
                     await anext(letters.redrive(to="another-topic"))
                 (done,) = [
                     each

@@ -479,7 +479,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def task_postponed(self, delivery_tag: int) -> None:
         """Note that a task waits in the worker for its eta."""
         if isinstance(delivery := self._unacked.get(delivery_tag), Lease):
-            self._session.runtime.soon(delivery.postpone)
+            self._session.runtime.call(delivery.postpone)
 
     def task_killed(self, delivery_tag: int) -> None:
         """Note that requeueing this task uses an attempt."""

@@ -86,7 +86,7 @@ class Lease(shared.Lease):
         """See `Leases.settle`."""
         self._owner.settle(self, outcome, reason)
 
-    def postpone(self) -> None:
+    async def postpone(self) -> None:
         self._owner.postpone(self)
 
     async def ack_alone(self, deadline: float) -> bool:
