@@ -112,7 +112,7 @@ class AccountAdmin(Component):
         admin = _is_admin(user) or False
         if self._find(name) is not None:
             raise _bad(f"user {name} already exists")
-        account = Account(name, (secret,), admin=admin, disabled=user.userStatus == "disable")
+        account = Account(name, (secret,), admin=admin, disabled=_is_disabled(user) or False)
         await self.put(account, request, f"created {name}{' as an admin' if admin else ''}")
         return request.success()
 
@@ -136,14 +136,14 @@ class AccountAdmin(Component):
         if (admin := _is_admin(user)) is not None:
             new = replace(new, admin=admin)
             words.append("made admin" if admin else "no longer admin")
-        if user.userStatus:
-            new = replace(new, disabled=user.userStatus == "disable")
+        if (disabled := _is_disabled(user)) is not None:
+            new = replace(new, disabled=disabled)
             words.append("disabled" if new.disabled else "enabled")
         if not words:
             why = f"{old.name} has only one secret" if user.finish is True else "set password, userType or userStatus"
             raise _bad(f"nothing to change: {why}")
         withdrawn = ["admin"] if admin is False else []
-        if user.userStatus == "disable":
+        if disabled:
             withdrawn.append("disabled")
         await self.put(new, request, f"changed {old.name}: {', '.join(words)}", withdrawn)
         return request.success()
@@ -189,11 +189,11 @@ class AccountAdmin(Component):
     async def delete_policies(self, request: Request) -> bytes:
         """Delete an account's policies for one resource, or all of them."""
         account = self._subject(request.ext.get("subject", ""))
-        resource, kind = request.ext.get("resource", ""), request.ext.get("policyType", "")
+        resource, fallback = request.ext.get("resource", ""), _is_fallback(request.ext.get("policyType"))
         left = tuple(
             policy
             for policy in account.policies
-            if (resource and policy.resource != resource) or (kind and policy.fallback is not (kind == "Default"))
+            if (resource and policy.resource != resource) or fallback not in (None, policy.fallback)
         )
         what = f"changed {account.name}: no policy for {resource or 'any resource'}"
         await self.put(replace(account, policies=left), request, what, _revoked(request, ACTIONS))
@@ -474,7 +474,7 @@ def _revoked(request: Request, default: Sequence[str] = ()) -> list[str]:
     ext = request.ext
     named = ext[REVOKED].split(",") if REVOKED in ext else default
     actions = tuple(action for action in ACTIONS if action in named and ext.get("resource"))
-    return rule_fields(Policy(ext.get("resource", ""), actions, fallback=ext.get("policyType") == "Default"))
+    return rule_fields(Policy(ext.get("resource", ""), actions, fallback=_is_fallback(ext.get("policyType")) or False))
 
 
 def _valid(check: Callable[[str], str], value: str) -> str:
@@ -484,12 +484,28 @@ def _valid(check: Callable[[str], str], value: str) -> str:
         raise _bad(str(problem)) from None
 
 
-def _is_admin(user: UserInfo) -> bool | None:
-    if not user.userType:
+def _either(field: str, value: str | None, yes: str, no: str) -> bool | None:
+    """Return whether a field has the first of its two values, or None if it is unset. RocketMQ ignores their case."""
+    if not value:
         return None
-    if user.userType not in ("Super", "Normal"):
-        raise _bad(f"userType must be Super or Normal, got {user.userType[:40]!r}")
-    return user.userType == "Super"
+    if value.lower() not in (yes.lower(), no.lower()):
+        raise _bad(f"{field} must be {yes} or {no}, got {value[:40]!r}")
+    return value.lower() == yes.lower()
+
+
+def _is_admin(user: UserInfo) -> bool | None:
+    return _either("userType", user.userType, "Super", "Normal")
+
+
+def _is_disabled(user: UserInfo) -> bool | None:
+    status = user.userStatus or ""
+    if status.lower() in ("enabled", "disabled"):  # earlier releases accepted these
+        status = status[:-1]
+    return _either("userStatus", status, "disable", "enable")
+
+
+def _is_fallback(policy_type: str | None) -> bool | None:
+    return _either("policyType", policy_type, "Default", "Custom")
 
 
 def _policies(user: AclInfo) -> list[Policy]:
@@ -499,7 +515,7 @@ def _policies(user: AclInfo) -> list[Policy]:
             tuple(entry.actions or ()),
             tuple(filter(None, entry.sourceIps or ())),
             allow=_allows(entry.decision),
-            fallback=info.policyType == "Default",
+            fallback=_is_fallback(info.policyType) or False,
         )
         for info in user.policies or ()
         for entry in info.entries or ()

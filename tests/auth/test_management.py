@@ -117,3 +117,23 @@ async def test_a_retention_limit_needs_the_right_to_delete(autojump_clock):
                 topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6, attributes=f"+{KEEP_BYTES}=1000000000"
             )
             assert (await jobs.request(Code.UPDATE_AND_CREATE_TOPIC, header.to_ext())).code == code
+
+
+@pytest.mark.trio
+async def test_a_status_and_a_policy_type_are_read_in_any_case_or_refused(autojump_clock):
+    async with with_accounts() as (replica, _, admin, _, _):
+        await make(admin, JOBS, policy("Topic:jobs", "Pub"))
+        for status, code, disabled in (
+            ("Disable", 0, True),
+            ("off", 29, True),
+            ("enabled", 0, False),
+            ("disabled", 0, True),
+        ):
+            user = body({"username": "jobs", "userStatus": status})
+            assert (await admin.request(Code.AUTH_UPDATE_USER, {}, user)).code == code
+            assert replica.state.accounts.by_name["jobs"].disabled is disabled
+        for kind, code, left in ("default", 0, 1), ("Defualt", 29, 1), ("CUSTOM", 0, 0):
+            assert (
+                await admin.request(Code.AUTH_DELETE_ACL, {"subject": "User:jobs", "policyType": kind})
+            ).code == code
+            assert len(replica.state.accounts.by_name["jobs"].policies) == left
