@@ -26,8 +26,8 @@ treating that as damage would stop a whole cluster after a power loss.
 **If the machine stayed up** (only the process was killed), nothing that was written is lost, so a torn write can only
 be the *start* of a record, followed by zeros. Zeros in the middle of a record are then content, and a bad record that
 is not such a prefix is corruption: SUSPECT. After a power loss, the sectors of a write arrive in any order. So a
-corrupt record that contains a sector of zeros, and that was acknowledged within the last second (the age of the floor),
-is indistinguishable from a torn one.
+corrupt record that contains a sector of zeros, and that lies above the floor (what was dispatched a second ago), is
+indistinguishable from a torn one.
 
 Each segment file is read from front to back. `walk` follows the chain of good entries, and `scan_beyond` searches what
 comes after it. Disk read errors propagate as `OSError`.
