@@ -14,7 +14,6 @@ from tests.client.helpers.with_broker import BACKENDS, Names, run
 from trimq import blocking
 from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.cli.admin import command
-from trimq.errors import BadRequest
 
 
 async def bury(mq: trimq.Client, topic: str, group: str, count: int, *, attempts: int = 3) -> list[str]:
@@ -84,6 +83,19 @@ def test_messages_that_always_fail_become_dead_letters_and_are_redriven(
 
 
 @BACKENDS
+def test_a_redrive_to_a_topics_name_warns(backend: str, namesrv: str, fresh: Names, caplog) -> None:
+    async def body() -> None:
+        topic, group = fresh("orders"), fresh("billing")
+        async with trimq.connect(namesrv) as mq:
+            await bury(mq, topic, group, 1, attempts=1)
+            async with mq.admin.dead_letters(group) as letters:
+                assert [done.receipt.queue.topic async for done in letters.redrive(to="another")] == [topic]
+
+    anyio.run(body, backend=backend)
+    assert "using the letters' original topics" in caplog.text
+
+
+@BACKENDS
 def test_an_edited_letter_goes_to_its_topic_as_a_new_message(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, group = fresh("orders"), fresh("billing")
@@ -91,8 +103,6 @@ def test_an_edited_letter_goes_to_its_topic_as_a_new_message(backend: str, names
             await bury(mq, topic, group, 1, attempts=1)
             (letter,) = await letters_of(mq, group)
             async with mq.admin.dead_letters(group) as letters:
-                with pytest.raises(BadRequest, match="'group' or 'topic'"):
-                    await anext(letters.redrive(to="another-topic"))
                 (done,) = [
                     each
                     async for each in letters.redrive(

@@ -477,6 +477,8 @@ class DeadLetters:
         its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since
         their group has no consumers.
         """
+        if to not in ("group", "topic"):  # earlier releases accepted any value
+            log.warning("to= must be the word 'group' or 'topic': using the letters' original topics", extra={"to": to})
         is_for_group = to == "group" and self.group != QUARANTINE_GROUP
         retry_queues = RetryQueues(self._instance, self._session, self.group) if is_for_group else None
         failed: set[Queue] = set()
@@ -484,10 +486,7 @@ class DeadLetters:
         size, most = 0, 1  # start with one, so a caller that stops after the first result has sent only one
         async with aclosing(self.read(again=False) if letters is None else _each(letters)) as source:
             async for letter in source:
-                edited = letter if edit is None else edit(letter)
-                if to not in ("group", "topic", edited.topic):  # release 0.3 accepted the topic's name
-                    raise BadRequest(f"to={to!r} must be the word 'group' or 'topic'")
-                some.append((letter, edited))
+                some.append((letter, letter if edit is None else edit(letter)))
                 size += len(letter.body)
                 if len(some) >= most or size >= AT_ONCE_BYTES:
                     for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
