@@ -108,7 +108,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     "protobuf fields of a request": (f"{fields.FIELDS_MAX:,}",),
     "entries of a send or acknowledgement": (f"{calls.ENTRIES_MAX:,}",),
     "user properties of a message; its message group": (f"{USER_PROPERTIES_MAX}; {GROUP_BYTES_MAX - 1} bytes",),
-    "bodies of one send, decompressed": ("maxMessageSize",),
+    "gzip bodies of one send, decompressed": ("maxMessageSize",),
     "messages of one receive, decompressed": (f"{RESPONSE_BYTES:,}",),
     "groups of one connection, or one gRPC client": (f"{heartbeat.GROUPS_MAX:,}",),
     "subscriptions of that connection or client": (
