@@ -278,7 +278,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         """Declare the app's queues that this exchange and routing key lead to."""
         for bound in self._configured(exchange):
             name = bound.queue.name
-            self._bindings.kinds.setdefault(exchange, bound.kind)
+            if bound.kind in self.exchange_types:  # the exchange exists even if no queue matches
+                self._bindings.kinds.setdefault(exchange, bound.kind)
             is_bound = name in self._transport.declared and self._bindings.has(name, exchange, bound.key)
             if not is_bound and matches(bound.kind, bound.key, key):
                 queue = bound.queue(self)
@@ -475,11 +476,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         """Acknowledge a task from any thread. Celery would do that from its loop, which has ended at a shutdown."""
         if isinstance(self._unacked.get(delivery_tag), Lease):
             self._settle(delivery_tag, Outcome.ACK)
-
-    def task_postponed(self, delivery_tag: int) -> None:
-        """Note that a task waits in the worker for its eta."""
-        if isinstance(delivery := self._unacked.get(delivery_tag), Lease):
-            self._session.runtime.call(delivery.postpone)
 
     def task_killed(self, delivery_tag: int) -> None:
         """Note that requeueing this task uses an attempt."""

@@ -86,9 +86,6 @@ class Lease(shared.Lease):
         """See `Leases.settle`."""
         self._owner.settle(self, outcome, reason)
 
-    async def postpone(self) -> None:
-        self._owner.postpone(self)
-
     async def ack_alone(self, deadline: float) -> bool:
         if not await self._owner.report(self, self.send_ack):
             log.warning(
@@ -121,7 +118,6 @@ class Leases(shared.Leases):
         )
         self._parked: set[Lease] = set()  # membership only
         """The suspects that wait for their turn. They are not extended, but released for other workers."""
-        self._postponed: set[Lease] = set()  # membership only
         self._outcomes: deque[tuple[Lease, Outcome, str]] = deque()
         self._signalled = False
         self._wakeup = anyio.Event()
@@ -179,7 +175,7 @@ class Leases(shared.Leases):
         is_last = policy.is_last(lease.message.attempt)
         async with self._window.paused():
             with anyio.move_on_after(shared.ALONE_WAIT_S):
-                while not lease.settled and not self._has_room(alone=is_last):  # noqa: ASYNC110
+                while not lease.settled and not worker.has_room(self._window.used, alone=is_last):  # noqa: ASYNC110
                     await anyio.sleep(0.05)
             if not await _persist(lease.report_start, max(self.invisible_s, CLOSE_S)) or lease.settled:
                 self.settle(lease, Outcome.RELEASE)
@@ -187,9 +183,6 @@ class Leases(shared.Leases):
             to(lease)
             if is_last and worker.is_running():
                 await ended.wait()
-
-    def _has_room(self, *, alone: bool) -> bool:
-        return worker.has_room(self._window.used - len(self._postponed), alone=alone)
 
     def _retries(self, lease: Lease) -> Retries:
         if lease.topic not in self._retries_by_topic:
@@ -223,12 +216,6 @@ class Leases(shared.Leases):
             self.settle(lease, Outcome.RELEASE)
         await self.flush()
         self._scope.cancel()
-
-    def postpone(self, lease: Lease) -> None:
-        """Note that a task waits in the worker for its eta, so that no suspect waits for it."""
-        if not lease.settled:
-            self._postponed.add(lease)
-            self._suspects.ended(lease)
 
     def forget(self, lease: Lease) -> None:
         self._held.discard(lease)
@@ -266,7 +253,6 @@ class Leases(shared.Leases):
         if lease.settled:
             return
         lease.settled, lease.is_open = True, False
-        self._postponed.discard(lease)
         if outcome is Outcome.RELEASE and lease.has_failed:
             outcome = Outcome.FAIL
         if lease.on_settled is not None:

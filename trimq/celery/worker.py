@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime
 from functools import cache, wraps
 from typing import Any
 
@@ -96,10 +95,6 @@ def _watch_requests() -> None:
         if (listener := getattr(request.message.channel, event, None)) is not None:
             listener(request.message.delivery_tag)
 
-    def received(request: Any, **_: Any) -> None:
-        if request.eta and "task" not in request.message.headers and request.eta > datetime.now(UTC):  # protocol 1
-            tell(request, "task_postponed")
-
     def acknowledging(request: Any) -> Any:
         if not request.acknowledged:
             tell(request, "task_finished")
@@ -138,7 +133,6 @@ def _watch_requests() -> None:
         made.on_success, made.on_failure = settling(made.on_success), settling(made.on_failure)
         return made
 
-    signals.task_received.connect(received, weak=False)
     create, strategy.create_request_cls = strategy.create_request_cls, create_request_class
     Request.acknowledge, Request.on_failure, Request.on_timeout = acknowledging, failing, timing_out
 
