@@ -39,6 +39,7 @@ __all__ = [
     "Login",
     "Policy",
     "Secret",
+    "check_resource",
     "merged",
 ]
 
@@ -109,16 +110,9 @@ class Policy:
 
     def check(self) -> Policy:
         """Validate the policy and return it. Raises `ValueError` if it is invalid."""
-        found = _RESOURCE.fullmatch(self.resource)
-        if found is None or (found[1] and not found[2]):
-            raise ValueError(
-                f"invalid resource {self.resource[:200]!r}: use Topic:, Group:, Namespace: or Cluster: followed "
-                "by a name or PREFIX*"
-            )
-        if found[1] == NAMESPACE and "%" in found[2]:
-            raise ValueError(f"invalid resource {self.resource[:200]!r}: a namespace cannot contain %")
+        kind = check_resource(self.resource).partition(":")[0]
         for action in self.actions:
-            if action in MANAGE and found[1] == CLUSTER and self.allow:
+            if action in MANAGE and kind == CLUSTER and self.allow:
                 raise ValueError(f"{action} on a cluster requires an admin account (mqadmin updateUser -t Super)")
             if action not in ACTIONS:
                 raise ValueError(f"invalid action {action[:40]!r}: must be one of {', '.join(ACTIONS)}")
@@ -216,6 +210,19 @@ class Account:
             return True
         found = (self.deciding(kind, name, action, address) for action in actions)
         return any(policy is not None and policy.allow for policy in found)
+
+
+def check_resource(resource: str) -> str:
+    """Validate a policy's resource and return it. Raises `ValueError`."""
+    found = _RESOURCE.fullmatch(resource)
+    if found is None or (found[1] and not found[2]):
+        raise ValueError(
+            f"invalid resource {resource[:200]!r}: use Topic:, Group:, Namespace: or Cluster: followed "
+            "by a name or PREFIX*"
+        )
+    if found[1] == NAMESPACE and "%" in found[2]:
+        raise ValueError(f"invalid resource {resource[:200]!r}: a namespace cannot contain %")
+    return resource
 
 
 def merged(old: Sequence[Policy], new: Sequence[Policy], *, verbatim: bool = False) -> tuple[Policy, ...]:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from broker.accounts import ACTIONS, Account, Policy, Secret, merged
+from broker.accounts import ACTIONS, Account, Policy, Secret, check_resource, merged
 from broker.admin.audit_words import in_words
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import ACCOUNT_CODES, LOGIN, creates_like_send, is_administrative
@@ -190,11 +190,15 @@ class AccountAdmin(Component):
         """Delete an account's policies for one resource, or all of them."""
         account = self._subject(request.ext.get("subject", ""))
         resource, fallback = request.ext.get("resource", ""), _is_fallback(request.ext.get("policyType"))
-        left = tuple(
-            policy
-            for policy in account.policies
-            if (resource and policy.resource != resource) or fallback not in (None, policy.fallback)
-        )
+        named = [policy for policy in account.policies if resource in ("", policy.resource)]
+        if resource and not named:
+            _valid(check_resource, resource)
+        if fallback is not None:
+            named = [policy for policy in named if policy.fallback is fallback]
+        elif resource:  # RocketMQ's tools mean the custom ones, so a default denial must stay
+            named = [policy for policy in named if policy.allow or not policy.fallback]
+        deleted = set(named)
+        left = tuple(policy for policy in account.policies if policy not in deleted)
         what = f"changed {account.name}: no policy for {resource or 'any resource'}"
         await self.put(replace(account, policies=left), request, what, _revoked(request, ACTIONS))
         return request.success()

@@ -137,3 +137,19 @@ async def test_a_status_and_a_policy_type_are_read_in_any_case_or_refused(autoju
                 await admin.request(Code.AUTH_DELETE_ACL, {"subject": "User:jobs", "policyType": kind})
             ).code == code
             assert len(replica.state.accounts.by_name["jobs"].policies) == left
+
+
+@pytest.mark.trio
+async def test_deleting_a_resources_policy_keeps_its_default_denial_and_refuses_a_misspelling(autojump_clock):
+    async with with_accounts() as (replica, _, admin, _, _):
+        await make(admin, JOBS, policy("Topic:jobs", "Sub"))
+        denial = {"policyType": "Default", "entries": [{**policy("Topic:jobs", "Pub"), "decision": "Deny"}]}
+        await admin.request(Code.AUTH_UPDATE_ACL, {}, body({"subject": "User:jobs", "policies": [denial]}))
+        for ext, code, left in (
+            ({"resource": "topic:jobs"}, 29, [False, True]),
+            ({"resource": "Topic:jobs"}, 0, [False]),
+            ({"resource": "Topic:jobs"}, 0, [False]),
+            ({}, 0, []),
+        ):
+            assert (await admin.request(Code.AUTH_DELETE_ACL, {"subject": "User:jobs", **ext})).code == code
+            assert sorted(each.allow for each in replica.state.accounts.by_name["jobs"].policies) == left
