@@ -191,7 +191,7 @@ class AccountAdmin(Component):
         account = self._subject(request.ext.get("subject", ""))
         resource, fallback = request.ext.get("resource", ""), _is_fallback(request.ext.get("policyType"))
         named = [policy for policy in account.policies if resource in ("", policy.resource)]
-        if resource and not named:
+        if resource and not named and REVOKED not in request.ext:  # a revocation reports what it did not find
             _valid(check_resource, resource)
         if fallback is not None:
             named = [policy for policy in named if policy.fallback is fallback]
