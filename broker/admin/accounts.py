@@ -195,7 +195,7 @@ class AccountAdmin(Component):
             _valid(check_resource, resource)
         if fallback is not None:
             named = [policy for policy in named if policy.fallback is fallback]
-        elif resource:  # RocketMQ's tools mean the custom ones, so a default denial must stay
+        elif resource:  # a deletion that does not name the default policies must not lift their denials
             named = [policy for policy in named if policy.allow or not policy.fallback]
         deleted = set(named)
         left = tuple(policy for policy in account.policies if policy not in deleted)

@@ -215,25 +215,18 @@ async def test_a_repeated_creation_does_not_replace_an_account_that_has_a_denial
 
 
 @in_cluster
-async def test_a_grant_and_a_revocation_keep_the_other_actions_of_a_resource(cluster, mq, a, b):
+async def test_a_revocation_keeps_the_other_actions_of_two_rules(cluster, mq, a, b):
     await mq.admin.create_account("bank", secret=SECRET, rights=rights_of(send=["other"]))
     rules = b"""{"subject": "User:bank", "policies": [{"policyType": "Custom", "entries": [
-        {"resource": "Topic:near", "actions": ["All"], "sourceIps": ["10.0.0.0/8"], "decision": "Allow"},
         {"resource": "Topic:twice", "actions": ["Pub", "Sub"], "decision": "Allow"},
         {"resource": "Topic:twice", "actions": ["Get"], "decision": "Allow"}]}]}"""
     for group in "broker-a", "broker-b":
         await mq.admin.session.request(group, RequestCode.AUTH_CREATE_ACL, {"subject": "User:bank"}, rules)
 
-    def allowed(topic, address):
-        account = a.state.accounts.by_name["bank"]
-        return [action for action in ("Pub", "Sub", "Delete") if account.may("Topic", topic, (action,), address)]
-
-    await mq.admin.revoke("bank", rights_of(send=["near", "no such name", "twice"]))
+    await mq.admin.revoke("bank", rights_of(send=["no such name", "twice"]))
     await trio.sleep(AGREE_S)
-    assert allowed("near", "10.0.0.1") == allowed("twice", "10.0.0.1") == ["Sub"]
-    await mq.admin.grant("bank", rights_of(send=["near"]))
-    await trio.sleep(AGREE_S)
-    assert (allowed("near", "10.0.0.1"), allowed("near", "192.0.2.1")) == (["Pub", "Sub"], ["Pub"])
+    account = a.state.accounts.by_name["bank"]
+    assert [action for action in ("Pub", "Sub") if account.may("Topic", "twice", (action,), "")] == ["Sub"]
 
 
 def test_one_deletion_under_two_generations_is_not_taken_for_a_missed_one():

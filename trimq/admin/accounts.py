@@ -676,16 +676,14 @@ async def change_rights(
     """
     subject = {"subject": f"User:{name}", **scope(broker)}
     before = await acl_of(session, leader, name)
-    known, denials = allowed_actions(before), _custom_entries(before, "Deny")
-    by_address = [entry for entry in _custom_entries(before, "Allow") if entry.sourceIps]
+    known = allowed_actions(before)
     for resource in dict.fromkeys(resource for resource, _ in rights):
         named = {action for each, action in rights if each == resource}
         actions = sorted(known.get(resource, set()) - named if take else known.get(resource, set()) | named)
         # The broker replaces all policies of a resource, so the unchanged ones must be sent again.
-        entries = _without((each for each in by_address if each.resource == resource), named)
+        entries = _restrictions(before, resource, lifted=set() if take else named)
         if actions:
-            entries.append(PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
-        entries += _without((each for each in denials if each.resource == resource), set() if take else named)
+            entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
         ext = {**subject, "resource": resource, REVOKED: ",".join(sorted(named))} if take else subject
         if not entries:
             await session.request(leader, RequestCode.AUTH_DELETE_ACL, ext)
@@ -697,23 +695,17 @@ async def change_rights(
     return [right for right in rights if right in had]
 
 
-def _custom_entries(acl: AclInfo | None, decision: str) -> list[PolicyEntry]:
-    policies = acl.policies or () if acl is not None else ()
-    entries = [entry for policy in policies if policy.policyType != "Default" for entry in policy.entries or ()]
-    return [entry for entry in entries if entry.decision == decision]
-
-
-def _without(entries: Iterable[PolicyEntry], removed: set[str]) -> list[PolicyEntry]:
+def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:
+    """Return the policies that deny actions on a resource, minus the `lifted` actions."""
     found = []
-    for entry in entries:
-        actions = entry.actions or []
-        if removed and "All" in actions:
-            managing = [
-                action for action in ("Create", "Update", "Delete") if entry.decision == "Deny" or action in actions
-            ]
-            actions = ["Pub", "Sub", "Get", "List", *managing]
-        if left := [action for action in actions if action not in removed]:
-            found.append(replace(entry, actions=left))
+    for policy in acl.policies or () if acl is not None else ():
+        for entry in policy.entries or ():
+            if policy.policyType != "Default" and (entry.resource, entry.decision) == (resource, "Deny"):
+                denied = entry.actions or []
+                if lifted and "All" in denied:
+                    denied = ["Pub", "Sub", "Get", "List", "Create", "Update", "Delete"]
+                if left := [action for action in denied if action not in lifted]:
+                    found.append(replace(entry, actions=left))
     return found
 
 
@@ -724,9 +716,10 @@ async def acl_of(session: Session, leader: str, name: str) -> AclInfo | None:
 
 def allowed_actions(acl: AclInfo | None) -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
-    for entry in _custom_entries(acl, "Allow"):
-        if not entry.sourceIps:
-            found.setdefault(entry.resource, set()).update(entry.actions or ())
+    for policy in acl.policies or () if acl is not None else ():
+        for entry in policy.entries or ():
+            if entry.decision == "Allow" and policy.policyType != "Default" and not entry.sourceIps:
+                found.setdefault(entry.resource, set()).update(entry.actions or ())
     return found
 
 
