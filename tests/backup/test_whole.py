@@ -58,6 +58,16 @@ def test_retries_are_copied_in_order_without_a_refusal(
     assert "a batch" not in kinds
 
 
+def test_a_restore_warns_of_the_destinations_own_limits(new: str, fresh: Names, tmp_path: Path, caplog) -> None:
+    name = fresh("T")
+    write_topic(tmp_path / "b", topic(name), [numbered([0])])
+    with trimq.blocking.connect(new) as mq:
+        mq.admin.create_topic(name)
+        mq.admin.set_retention(name, age="1h")
+    run("restore", tmp_path / "b", "-n", new)
+    assert "delete copied messages: reserve.time=" in caplog.text
+
+
 def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> None:
     write_topic(tmp_path / "swapped", topic(), [numbered([0, 2, 1, 3])])
     write_topic(tmp_path / "right", topic(), [numbered([0, 1, 2, 3])])

@@ -279,7 +279,8 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     table = (await topic_table(session, name)).topicConfigTable
 
     async def topic(config: TopicConfig) -> None:
-        there = table.get(config.topicName)
+        if (there := table.get(config.topicName)) is not None:
+            _warn_of_limits([there], config)
         if there is None or there.perm != PERM_READ_WRITE or _has_fewer_queues(there, config):
             await _put_topic(session, name, config, PERM_READ_WRITE)
         elif _differs(there, config) and await _is_empty(session, name, config.topicName):
@@ -295,6 +296,15 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     known = await group_table(session, name)
     new = [config for group, config in broker.groups.items() if group not in known]
     await map_concurrently(partial(put_group, session, name), new, most=AT_ONCE)
+
+
+def _limits(config: TopicConfig) -> list[str]:
+    return [f"{key}={value}" for key in _LIMITS if (value := config.attributes.get(key, "-1")) != "-1"]
+
+
+def _warn_of_limits(existing: Iterable[TopicConfig], original: TopicConfig) -> None:
+    if own := sorted({limit for config in existing for limit in _limits(config)}.difference(_limits(original))):
+        log.warning("%s has limits of its own, which delete copied messages: %s", original.topicName, ", ".join(own))
 
 
 def _has_fewer_queues(there: TopicConfig, config: TopicConfig) -> bool:
@@ -356,6 +366,7 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
         )
     for topic, config in broker.topics.items():
         await _spread(mq, topic, config.writeQueueNums)
+        _warn_of_limits((await _placement(mq, topic)).configs.values(), config)
         for group, own in (await _by_group(mq, config)).items():
             await _put_topic(mq.admin.session, group, own, PERM_READ_WRITE)
         await mq.instance.routes.refresh(topic)
@@ -385,7 +396,7 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     """Restore the topics' permissions, queue counts and retention limits, which would have hindered the copy."""
     for original in broker.topics.values():
         config = _after_copying(original)
-        limits = [f"{key}={value}" for key in _LIMITS if (value := config.attributes.get(key, "-1")) != "-1"]
+        limits = _limits(config)
         limited = bool(limits)
         if limited and name != LOGICAL_GROUP and not await is_trimq(mq.admin.session, name):
             log.warning(
