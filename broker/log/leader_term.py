@@ -22,7 +22,7 @@ from broker.log.offset_commits import CommitBuffer, OffsetCounters, ProvisionalO
 from broker.log.requests import NO_HOST, Response, SendResponses, failure_frame, with_shortfall
 from broker.log.resends import ResponseTracker, TermTails
 from broker.metadata.ops import Op, encode_op, queue_of, tid_of
-from broker.replication.base import NO_LEADER, EntryFate, NotLeading, Shortfall, WriteOutcome
+from broker.replication.base import NO_LEADER, EntryFate, NotLeading, Overloaded, Shortfall, WriteOutcome
 from broker.replication.receipts import Receipts
 from trimq.remoting.server import Replies
 
@@ -58,6 +58,9 @@ class LogReader(Protocol):
     def first_position(self) -> int:
         """The position below which everything has expired."""
         ...
+
+    @property
+    def last(self) -> StoredEntryId: ...
 
     def cached_bytes(self, position: int, size: int) -> memoryview | None:
         """Return bytes of the log, or None if they are not in memory. Raises `LookupError` if they have expired."""
@@ -240,12 +243,14 @@ class LeaderTerm:
         return with_shortfall(response, frame, self.owner.shortfall(position))
 
     def cached_record(self, position: int) -> bytes | memoryview | None:
-        """Return the record at `position`, or None if it is not in memory."""
+        """Return the record at `position`, or None if it is not in memory. Raises `Overloaded`."""
         for batch in self._batches(self.leading):
             if position in batch:
                 return batch.record_at(position)
         if position < self.log.first_position:
             return None
+        if position >= self.log.last.end:  # its batch timed out before it was written
+            raise Overloaded("an earlier copy of this message is still being written: try again")
         head = self.log.cached_bytes(position, 4)
         return None if head is None else self.log.cached_bytes(position, int.from_bytes(head, "big"))
 

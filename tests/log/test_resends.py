@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from broker.log.resends import LOSS_MS, RETRY_AFTER_MIN_MS
-from broker.replication.base import NO_LEADER
+from broker.replication.base import NO_LEADER, Overloaded
 from tests.support.admission_bench import OK, UNKNOWN, Client, Replica, apply_entry
 from trimq.message.batch import BatchElement
 
@@ -127,6 +127,21 @@ def test_a_send_with_an_unknown_outcome_may_be_retried_at_once(replica: Replica)
     replica.settle(UNKNOWN)
     replica.put(client, uniq=b"ID")
     replica.apply()
+    assert len(stored(replica)) == 1
+    assert client.take()[-1].ext["dup"] == "1"
+
+
+def test_a_retry_is_refused_as_busy_until_a_first_copy_that_timed_out_is_written(replica: Replica) -> None:
+    client = Client()
+    replica.put(client, uniq=b"ID")
+    replica.take()
+    unwritten = replica.log.entries.pop()
+    replica.settle(UNKNOWN)
+    with pytest.raises(Overloaded):
+        replica.put(client, uniq=b"ID")
+    replica.log.entries.append(unwritten)
+    replica.put(client, uniq=b"ID")
+    replica.flush()
     assert len(stored(replica)) == 1
     assert client.take()[-1].ext["dup"] == "1"
 
