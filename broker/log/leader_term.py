@@ -243,7 +243,7 @@ class LeaderTerm:
         return with_shortfall(response, frame, self.owner.shortfall(position))
 
     def cached_record(self, position: int) -> bytes | memoryview | None:
-        """Return the record at `position`, or None if it is not in memory. Raises `Overloaded`."""
+        """Return the record at `position`, or None if it is not in memory. Raises `Overloaded` if it is unwritten."""
         for batch in self._batches(self.leading):
             if position in batch:
                 return batch.record_at(position)

@@ -925,6 +925,7 @@ class RaftCore:
             self._ack_unverified = False
 
     def _dispute_in(self, term: int) -> tuple[EntryId, EntryId] | None:
+        """Return the undecided conflict with the leader of `term`, if that is the current term."""
         return self._dispute if self._dispute is not None and self._dispute[0].term == term == self.term else None
 
     def _on_conflict(self, own: EntryId, theirs: EntryId, request: AppendRequest) -> None:
