@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
-from trimq.message.retry import ATTEMPTS_MAX, Failure, RetryPolicy
+from trimq.message.retry import ATTEMPTS_MAX, UNACKNOWLEDGED_LAST, Failure, RetryPolicy
 
 __all__ = ["LAST_ATTEMPT_FAILED", "Dead", "DeliveryEvent", "Redeliver", "consumer_policy", "transition"]
 
@@ -54,7 +54,7 @@ class Dead:
 LAST_ATTEMPT_FAILED: Final = "the last attempt failed"
 _DEFAULT_REASONS: Final = {
     DeliveryEvent.FAILED: LAST_ATTEMPT_FAILED,
-    DeliveryEvent.TIMED_OUT: "the last attempt was not acknowledged",
+    DeliveryEvent.TIMED_OUT: UNACKNOWLEDGED_LAST.reason,
     DeliveryEvent.REJECTED: "rejected by the consumer",
 }
 _UNKNOWN_CAUSE: Final = Failure()

@@ -19,6 +19,7 @@ from tests.spec.job_steps import (
 from tests.spec.program import Program, check, replay
 from tests.spec.steps import (
     AddQueues,
+    AddReplicaGroup,
     CheckLag,
     Crash,
     CreateParent,
@@ -319,4 +320,17 @@ def test_a_queue_moves_to_a_replica_group_that_is_balancing_its_leader():
         CreateTopic(topic="eu_orders", kind="logical", queues=2),
         nodes=3,
         seed=911063,
+    )
+
+
+def test_a_push_consumer_does_not_run_a_message_whose_last_attempt_crashed_under_pop():
+    check(
+        CreateTopic(topic="eu_refunds", only_on="broker-b"),
+        Join(group="billing_orders", mode="pop-ordered", source="eu_*"),
+        SendByGrpc(topic="eu_refunds", handling="fail always"),
+        AddReplicaGroup(),
+        Leave(group="billing_orders"),
+        Visit(group="billing_orders", keep_mode=True),
+        Crash(group="billing_orders"),
+        Visit(group="billing_orders"),
     )

@@ -28,12 +28,14 @@ from trimq.client.options import DEFAULT_PROCESS_S, PushOptions
 from trimq.client.pauses import Pauses
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
-from trimq.client.retries import Retries, after_last_attempt
+from trimq.client.retries import Retries, after_last_attempt, own_limit
 from trimq.client.time_limit import grace_s
 from trimq.client.timing import EventLoop
 from trimq.errors import TrimqError
 from trimq.logs import library_log
-from trimq.message.retry import DELAY_MAX_S, Failure, RetryPolicy
+from trimq.message.names import RETRY_PREFIX
+from trimq.message.pop import FIRST_POP_TIME
+from trimq.message.retry import DELAY_MAX_S, UNACKNOWLEDGED_LAST, Failure, RetryPolicy
 from trimq.wire.body.holds import Delay
 
 __all__ = ["HandlerQueue"]
@@ -70,6 +72,7 @@ class HandlerQueue:
         self._instance = instance
         self._options = options
         self._limits = options.limits
+        self._attempts_max = own_limit(options)
         self._readers = readers
         self._running = running
         self._retries = Retries(instance, options)
@@ -101,8 +104,19 @@ class HandlerQueue:
         history, guard = lease.history, self._guard
         if (history.probation or history.suspects or guard.is_isolating) and not guard.admits(lease, message):
             return False
+        if message.attempt > self._attempts_max and _has_failed_before(lease, message):
+            lease.unstored += 1
+            self._tasks.start_soon(self._dead_letter_unseen, lease, message)
+            return False
         self._loose.add((lease, message.offset))
         return True
+
+    async def _dead_letter_unseen(self, lease: QueueLease, message: Received) -> None:
+        """Dead-letter a message whose last attempt timed out under pop. The broker knows only the group's limit."""
+        try:
+            await self._dead_letter(lease, replace(message, attempt=message.attempt - 1), UNACKNOWLEDGED_LAST)
+        finally:
+            self._stored(lease)
 
     def must_wait(self, lease: QueueLease, message: Received) -> bool:
         """Return whether the broker may have stopped delivering. A suspect whose start is stored runs regardless."""
@@ -548,6 +562,12 @@ def _lease_of(message: Received) -> QueueLease:
     owner = message._home
     assert isinstance(owner, QueueLease), "every message of a push consumer belongs to a queue lease"
     return owner
+
+
+def _has_failed_before(lease: QueueLease, message: Received) -> bool:
+    """Return whether the group has failed a message in place or under pop. Other attempts may be another group's."""
+    was_popped = lease.reader.queue.topic.startswith(RETRY_PREFIX) and FIRST_POP_TIME in message.all_properties
+    return was_popped or lease.history.attempts.get(message.offset, 1) > 1
 
 
 def _is_fetched(message: Received) -> bool:

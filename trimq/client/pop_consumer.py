@@ -25,12 +25,13 @@ from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.handlers import InProcess, ReadyQueue, check_concurrency, run_handlers
 from trimq.client.model import Filter, Queue, Received, Start
-from trimq.client.options import DEFAULT_ATTEMPTS, PopOptions
+from trimq.client.options import PopOptions
 from trimq.client.polling import Pollers
 from trimq.client.pop_api import PopApi
 from trimq.client.pop_lease import Outstanding, PopLease, owner_of
 from trimq.client.push_consumer import describe
 from trimq.client.requests import BrokerApi
+from trimq.client.retries import own_limit
 from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
@@ -108,7 +109,7 @@ class PopConsumer:
         self._in_queue_order: set[str] = set()  # membership only
         """The replica groups that cannot order by key."""
         self._releasing_stale = self._resting = False
-        self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
+        self._attempts_max = own_limit(options)
         self._loop = self._outstanding.loop
         self._stopped = self._has_left = False
         self._since_ms = instance.clock.wall_ms()

@@ -35,7 +35,7 @@ from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import DLQ_PREFIX
-from trimq.message.retry import Failure
+from trimq.message.retry import UNACKNOWLEDGED_LAST, Failure
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ProcessQueueInfo
 from trimq.wire.codes import ResponseCode
@@ -707,7 +707,7 @@ class PopLease(Lease):
         """Dead-letter a message that has had its last attempt before. The caller must have called `entered`."""
         try:
             last = replace(message, attempt=message.attempt - 1)
-            await self.dead_letter(last, Failure("the last attempt was not acknowledged"))
+            await self.dead_letter(last, UNACKNOWLEDGED_LAST)
         except TrimqError as error:
             log.info(
                 "cannot dead-letter message, it will be redelivered", extra={"group": self._all.group, "error": error}

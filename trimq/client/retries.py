@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import count
+from math import inf
 from typing import Final
 
 import anyio
@@ -14,7 +15,7 @@ import anyio.abc
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import delay_level
 from trimq.client.model import Queue, Received
-from trimq.client.options import ConsumerOptions
+from trimq.client.options import DEFAULT_ATTEMPTS, ConsumerOptions
 from trimq.client.requests import BrokerApi
 from trimq.errors import BrokerError, TrimqError
 from trimq.logs import library_log
@@ -26,7 +27,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
-__all__ = ["Retries", "after_last_attempt", "get_policy"]
+__all__ = ["Retries", "after_last_attempt", "get_policy", "own_limit"]
 
 log = library_log(__name__)
 
@@ -165,6 +166,11 @@ class Retries:
             delay_ms=delay_ms,
             offset=message.offset,
         )
+
+
+def own_limit(options: ConsumerOptions) -> float:
+    """Return the `max_attempts` that the application has set, or infinity."""
+    return inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
 
 
 def after_last_attempt(message: Received, cause: Failure) -> Failure:

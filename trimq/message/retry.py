@@ -15,6 +15,7 @@ __all__ = [
     "DELAY_MAX_S",
     "GROUP_DEFAULT_ATTEMPTS",
     "REASON_MAX",
+    "UNACKNOWLEDGED_LAST",
     "DefaultLimit",
     "Exponential",
     "Failure",
@@ -154,3 +155,6 @@ def _property_value(text: object, max_bytes: int) -> str:
     """Truncate the text and replace both property separators, at which RocketMQ's clients split."""
     raw = str(text)[:max_bytes].replace("\x01", " ").replace("\x02", " ").encode(errors="backslashreplace")
     return raw[:max_bytes].decode(errors="ignore")
+
+
+UNACKNOWLEDGED_LAST: Final = Failure("the last attempt was not acknowledged")
