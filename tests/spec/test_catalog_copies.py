@@ -229,6 +229,28 @@ async def test_a_revocation_keeps_the_other_actions_of_two_rules(cluster, mq, a,
     assert [action for action in ("Pub", "Sub") if account.may("Topic", "twice", (action,), "")] == ["Sub"]
 
 
+@in_cluster
+async def test_a_grant_by_address_outlasts_changes_to_other_actions(cluster, mq, a, b):
+    await mq.admin.create_account("bank", secret=SECRET, rights=rights_of(send=["other"]))
+    rules = b"""{"subject": "User:bank", "policies": [{"policyType": "Custom", "entries": [
+        {"resource": "Topic:named", "actions": ["Pub", "Sub"], "sourceIps": ["10.0.0.0/8"], "decision": "Allow"},
+        {"resource": "Topic:all", "actions": ["All"], "sourceIps": ["10.0.0.0/8"], "decision": "Allow"}]}]}"""
+    for group in "broker-a", "broker-b":
+        await mq.admin.session.request(group, RequestCode.AUTH_CREATE_ACL, {"subject": "User:bank"}, rules)
+
+    def allowed(topic, address):
+        account = a.state.accounts.by_name["bank"]
+        return [action for action in ("Pub", "Sub") if account.may("Topic", topic, (action,), address)]
+
+    for topic, left in ("named", ["Sub"]), ("all", []):
+        await mq.admin.grant("bank", rights_of(send=[topic]))
+        await trio.sleep(AGREE_S)
+        assert (allowed(topic, "10.0.0.1"), allowed(topic, "192.0.2.1")) == (["Pub", "Sub"], ["Pub"])
+        await mq.admin.revoke("bank", rights_of(send=[topic]))
+        await trio.sleep(AGREE_S)
+        assert (allowed(topic, "10.0.0.1"), allowed(topic, "192.0.2.1")) == (left, [])
+
+
 def test_one_deletion_under_two_generations_is_not_taken_for_a_missed_one():
     keeping = Version(3, "later keeps offsets", dropped=(2, "repeated"))
     assert not _drops_offsets(keeping, Version(2, "repeated", dropped=(1, "repeated")))

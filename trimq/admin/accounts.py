@@ -418,7 +418,8 @@ class AccountAdmin(AdminBase):
         elif step.action == "set admin":
             await self._update(UserInfo(username=step.name, userType="Super" if step.admin else "Normal"), step.broker)
         else:
-            await change_rights(self.session, step.broker, step.name, list(step.rights), take=step.action == "revoke")
+            take = step.action == "revoke"
+            await change_rights(self.session, step.broker, step.name, list(step.rights), take=take, exact=True)
             await self._warn_of_overlaps(step.name, step.rights, step.broker)
 
     async def import_accounts(self, accounts: Sequence[Mapping[str, str]]) -> list[str]:
@@ -668,11 +669,19 @@ def new_secret() -> str:
 
 
 async def change_rights(
-    session: Session, leader: str, name: str, rights: Rights, *, take: bool = False, broker: str | None = None
+    session: Session,
+    leader: str,
+    name: str,
+    rights: Rights,
+    *,
+    take: bool = False,
+    broker: str | None = None,
+    exact: bool = False,
 ) -> Rights:
     """Add rights to an account's policies, or remove them if `take` is true.
 
     Returns those of `rights` that the account had before. With `broker`, the change stays in that replica group.
+    With `exact`, the resources lose their grants by address.
     """
     subject = {"subject": f"User:{name}", **scope(broker)}
     before = await acl_of(session, leader, name)
@@ -682,6 +691,8 @@ async def change_rights(
         actions = sorted(known.get(resource, set()) - named if take else known.get(resource, set()) | named)
         # The broker replaces all policies of a resource, so the unchanged ones must be sent again.
         entries = _restrictions(before, resource, lifted=set() if take else named)
+        if not exact:
+            entries += _grants_by_address(before, resource, revoked=named if take else set())
         if actions:
             entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
         ext = {**subject, "resource": resource, REVOKED: ",".join(sorted(named))} if take else subject
@@ -695,17 +706,38 @@ async def change_rights(
     return [right for right in rights if right in had]
 
 
+def _custom_entries(acl: AclInfo | None, decision: str) -> list[PolicyEntry]:
+    policies = acl.policies or () if acl is not None else ()
+    entries = [entry for policy in policies if policy.policyType != "Default" for entry in policy.entries or ()]
+    return [entry for entry in entries if entry.decision == decision]
+
+
 def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:
     """Return the policies that deny actions on a resource, minus the `lifted` actions."""
     found = []
-    for policy in acl.policies or () if acl is not None else ():
-        for entry in policy.entries or ():
-            if policy.policyType != "Default" and (entry.resource, entry.decision) == (resource, "Deny"):
-                denied = entry.actions or []
-                if lifted and "All" in denied:
-                    denied = ["Pub", "Sub", "Get", "List", "Create", "Update", "Delete"]
-                if left := [action for action in denied if action not in lifted]:
-                    found.append(replace(entry, actions=left))
+    for entry in _custom_entries(acl, "Deny"):
+        denied = entry.actions or []
+        if lifted and "All" in denied:
+            denied = ["Pub", "Sub", "Get", "List", "Create", "Update", "Delete"]
+        if entry.resource == resource and (left := [action for action in denied if action not in lifted]):
+            found.append(replace(entry, actions=left))
+    return found
+
+
+def _grants_by_address(acl: AclInfo | None, resource: str, revoked: set[str]) -> list[PolicyEntry]:
+    """Return the policies that allow actions on a resource from some addresses, minus the `revoked` actions.
+
+    `All` is revoked as a whole. Its other actions would be new grants, and undo another replica group's revocation.
+    """
+    found = []
+    for entry in _custom_entries(acl, "Allow"):
+        if entry.resource != resource or not entry.sourceIps:
+            continue
+        actions = entry.actions or []
+        if revoked and "All" in (*revoked, *actions):
+            log.warning("revoking a whole rule", extra={"resource": resource, "addresses": ",".join(entry.sourceIps)})
+        elif left := [action for action in actions if action not in revoked]:
+            found.append(replace(entry, actions=left))
     return found
 
 
@@ -716,10 +748,9 @@ async def acl_of(session: Session, leader: str, name: str) -> AclInfo | None:
 
 def allowed_actions(acl: AclInfo | None) -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
-    for policy in acl.policies or () if acl is not None else ():
-        for entry in policy.entries or ():
-            if entry.decision == "Allow" and policy.policyType != "Default" and not entry.sourceIps:
-                found.setdefault(entry.resource, set()).update(entry.actions or ())
+    for entry in _custom_entries(acl, "Allow"):
+        if not entry.sourceIps:
+            found.setdefault(entry.resource, set()).update(entry.actions or ())
     return found
 
 
