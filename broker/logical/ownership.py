@@ -188,13 +188,24 @@ class OwnershipCheck(Component):
         """Skip the messages that another replica group has lost from a queue's sealed items."""
         body = _Shorten.from_json(request.command.body)
         await self._replicator.barrier()
-        info = await self._owners.topic(body.topic)
-        chain = info.mapping.chains.get(body.queue)
+        chain = (await self._owners.topic(body.topic)).mapping.chains.get(body.queue)
         if chain is None or chain[-1].group != self._name:
             raise _unavailable(f"{self._name} does not own queue {body.queue} of topic {body.topic}")
+        await self._require_loss({item.group for item in chain if item.generation in body.sizes})
+        info = await self._owners.topic(body.topic)
+        if info.mapping.chains.get(body.queue) != chain:
+            raise _unavailable(f"queue {body.queue} of topic {body.topic} has just changed")
         mapping = info.mapping.with_chains({body.queue: shortened(chain, body.sizes)})
         await self._admission.apply([info.changed(mapping)])
         return request.success()
+
+    async def _require_loss(self, groups: Collection[str]) -> None:
+        """Raise `Refused` unless these replica groups confirm a loss. Without accounts, anyone could claim one."""
+        addresses = await self._sources.groups() or {}
+        reports = await self._reports({group: addresses.get(group, "") for group in groups}, "")
+        for group in sorted(groups):
+            if group not in reports or not reports[group].unresolved:
+                raise Refused(ResponseCode.NO_PERMISSION, f"{group} is not being recovered, so its messages stay")
 
     # --- the replica group that has lost entries
 
