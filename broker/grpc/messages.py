@@ -55,6 +55,7 @@ from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.send import SendHeader, SendResponse
+from trimq.wire.reasons import Reason, reason_of
 
 __all__ = [
     "ACCEPTED",
@@ -306,17 +307,24 @@ def _check_type(name: str, topic: Topic | None, kind: int) -> None:
 def _in_order(
     exchange: Exchange, requests: Commands, keys: Sequence[Hashable]
 ) -> Generator[Commands, Commands, Commands]:
-    """Make each send once the previous one with its key is stored. Those after a failure get the same response."""
+    """Make each send once the previous one with its key is stored. Those after a failure get the same response.
+
+    A send that waited at the leader while the leadership moved is retried once, and then goes to the successor.
+    """
     by_key: dict[Hashable, deque[int]] = {}
     for number, key in enumerate(keys):
         by_key.setdefault(key, deque()).append(number)
     responses: dict[int, Command] = {}
+    retried: set[int] = set()  # membership only
     lines = list(by_key.values())
     while lines:
         if exchange.call is not None and exchange.call.over:  # the client may already be sending later messages
             raise Refusal(Code.PROXY_TIMEOUT, "the call ended before all its messages were stored")
         replies = yield [requests[line[0]] for line in lines]
         for line, reply in zip(lines, replies, strict=True):
+            if reason_of(reply) == Reason.NOT_LEADER and line[0] not in retried:
+                retried.add(line[0])
+                continue
             responses[line.popleft()] = reply
             while line and reply.code not in _STORED:
                 responses[line.popleft()] = reply
@@ -388,7 +396,7 @@ class Sending:
             requests.append(self._request(message, owner, queue, raw, body, flags))
             keys.append(len(keys) if key is None else (topic, key))
             is_local = is_local and not owner and not (known is not None and known.renumbers)
-        if len(requests) == 1 or (is_local and self._gate.admitting):
+        if is_local and (len(requests) == 1 or self._gate.admitting):
             responses = yield requests
         else:
             responses = yield from _in_order(exchange, requests, keys)

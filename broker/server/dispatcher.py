@@ -54,6 +54,7 @@ from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command, decode, encode, encode_response, response_to
 from trimq.wire.leader_reads import AT_LEADER, LEADER_READS
+from trimq.wire.reasons import Reason
 from trimq.wire.requests import SEND_CODES, peek_code
 from trimq.wire.signature import SIGNATURE
 
@@ -483,7 +484,7 @@ class Dispatcher(Component):
         return Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
             f"this replica is not the leader of its group, {where}: refresh the route and try again",
-            leader_ext(hint),
+            leader_ext(hint) | Reason.NOT_LEADER.ext,
         )
 
     def refusal(self, frame: bytes, reply: ReplyTo, outcome: WriteOutcome) -> bytes | None:

@@ -55,6 +55,8 @@ class Reason(StrEnum):
     """The replica group has no room for another idempotency key."""
     UNCONFIRMED = "unconfirmed"
     """The message is stored, and waits for a flush or for slaves. A repeat succeeds once they have it."""
+    NOT_LEADER = "not_leader"
+    """The replica stopped leading after the request had reached it."""
     DISK_FULL = "disk_full"
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"
