@@ -73,6 +73,7 @@ class Seen:
     decided: int = 0
     """The sequence number of its last comparison among all comparisons."""
     decided_at: float = NEVER
+    """`NEVER` while it waits for receipts, and if its leader's term ends meanwhile."""
     reachable: Sequence[Forwarder | None] = ()
     """The replicas that the leader could query at its first comparison."""
     links_lost: frozenset[str] = frozenset()
@@ -110,6 +111,7 @@ class Observer:
     boots: list[tuple[float, str]] = field(default_factory=list)
     """The time and IP address of each machine boot."""
     _checks: int = 0
+    _checking: Seen | None = None
     _addresses: set[str] = field(default_factory=set)  # membership only
 
     def add(self, seen: Seen) -> None:
@@ -120,7 +122,15 @@ class Observer:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
+        fetch = Receipts.fetch
+
+        def observed_fetch(*given: Any) -> bool:
+            if (waits := fetch(*given)) and self._checking is not None:
+                self._checking.decided_at = NEVER
+            return waits
+
         with (
+            patch.object(Receipts, "fetch", observed_fetch),
             _before(Connection, "_serve", self._read),
             _before(Connection, "send", self._responded),
             _before(Connection, "close", lambda conn, _: self._ended(conn, self.closed_at)),
@@ -186,6 +196,7 @@ class Observer:
         self, duplicates: Duplicates, term: Any, head: Any, _elements: object, response: Any, *_rest: object
     ) -> None:
         seen = self.by_opaque.get((response.reply.peer, response.opaque)) if response is not None else None
+        self._checking = seen
         if seen is not None:
             self._checks += 1
             seen.decided, seen.decided_at = self._checks, trio.current_time()
@@ -304,7 +315,9 @@ class Resends(Feature):
         senders = [first.seen] + [
             each
             for each in attempts
-            if each.checked_term == second.term and first.stored_at <= each.decided_at and each.decided < retry.decided
+            if each.checked_term == second.term
+            and first.stored_at <= each.decided_at < NEVER
+            and each.decided < retry.decided
         ]
         sender = max(senders, key=lambda each: each.attempt.sent_at)
         since = first.stored_at if sender is first.seen else sender.decided_at
