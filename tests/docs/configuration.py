@@ -38,8 +38,9 @@ A broker reads one file per replica (`trimq-broker -c FILE`), and a name server 
 case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value and a space starts a comment, except in a password.
 After credentials, or an unquoted `storePathRootDir` or `kvConfigPath`, it is an error.
 
-An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged with the closest
-known key. If it asks for authentication or TLS that the server would not provide, it prevents startup.
+An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged with any similar
+known key. If its name asks for authentication or TLS that the server would not provide, like `aclEnabled` or `useSSL`, it
+prevents startup. That check knows only the words ACL, auth, SASL, SSL and TLS, and near misses of known keys.
 
 Changes take effect after a restart, except as marked in the last column:
 
@@ -86,7 +87,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "dLegerSelfId": "this replica's id in `dLegerPeers`",
         "dLegerGroup": "accepted for compatibility with RocketMQ; must equal `brokerName`",
         "maintenanceNode": "this replica hands over leadership and gets none back; `trimq machine maintenance` sets it",
-        "preferredLeaderId": "leadership is transferred to this replica whenever it has caught up",
+        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 s",
         "raftBindAddress": "the address on which replication listens, for a machine behind NAT. Defaults to this replica's IP address in `dLegerPeers`, or else `bindAddress`",
         "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
         "raftElectionMs": "the election timeout; at least four heartbeats. Raise it on machines that stall",
