@@ -77,6 +77,23 @@ def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_
     assert sorted(notes(tmp_path)) == ["gate:again", "gate:done", "gate:first", "revoked:timed"]
 
 
+def test_a_killed_workers_task_does_not_wait_for_an_eta_of_protocol_1(url: str, tmp_path: Path) -> None:
+    options = (*QUICK, "-c", "1")
+    with make_app(url, task_protocol=1) as app:
+        with running_worker(url, tmp_path, *options, VISIBILITY="2") as worker:
+            for _ in range(2):
+                app.send_task("note", ["later"], countdown=3600)
+            app.send_task("note", ["soon"], countdown=6)
+            app.send_task("wait", ["gate"])
+            until(lambda: "gate:first" in notes(tmp_path))
+            worker.kill()
+        app.send_task("note", ["later"], countdown=3600)
+        (tmp_path / "gate").touch()
+        with running_worker(url, tmp_path, *options):
+            until(lambda: {"gate:done", "soon"} <= set(notes(tmp_path)))
+    assert "later" not in notes(tmp_path)
+
+
 def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_release(tmp_path: Path) -> None:
     with BrokerThread(None, BrokerConfig(first_account=Credentials("root", "secret-of-root"))) as broker:
         accounts = (("old", "celery", "celery"), ("shop", "shop|*", "shop|*"), ("web", "shop|*", "shop|celery|*"))

@@ -23,6 +23,7 @@ __all__ = [
     "eta_of",
     "legacy_queue",
     "pack",
+    "parse_eta",
     "priority_of",
     "task_id",
     "unpack",
@@ -91,11 +92,13 @@ def task_id(envelope: Envelope) -> str | None:
 
 
 def eta_of(envelope: Envelope) -> datetime | None:
-    """Return a task's eta, parsed as a worker does. Return None if it is missing or invalid; a worker rejects the
-    latter.
-    """
-    text = envelope["headers"].get("eta")
-    if not isinstance(text, str) or task_id(envelope) is None:
+    """Return the eta of a task in protocol 2, or None."""
+    return None if task_id(envelope) is None else parse_eta(envelope["headers"].get("eta"))
+
+
+def parse_eta(text: object) -> datetime | None:
+    """Parse an eta as a worker does. Return None if it is missing or invalid; a worker rejects the latter."""
+    if not isinstance(text, str):
         return None
     try:
         eta = datetime.fromisoformat(text)

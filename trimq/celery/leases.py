@@ -75,6 +75,8 @@ class Lease(shared.Lease):
         self.redelivered = popped.handle.retry != NORMAL or popped.is_returned
         self.stays_in_queue = popped.awaits_start
         """Whether its broker keeps a released message in its place."""
+        self.due = -inf
+        """When its task can start, if that waits in the worker for an eta."""
         self.revoked = False
         self.has_failed = False
         """Whether its task has killed its process, or was killed. Requeueing it then uses an attempt."""
@@ -160,12 +162,29 @@ class Leases(shared.Leases):
         return leases
 
     def deliver(self, lease: Lease, to: Callable[[Lease], None]) -> None:
-        """Pass a message on: at once, or if it is a suspect, when the suspects before it are settled."""
-        if lease.is_suspect:
-            self._parked.add(lease)
-            self._suspects.add(lease, (lease, to))
-        else:
+        """Pass a message on: at once, or if it is a suspect, when it is due and those before it are settled."""
+        if (eta := worker.eta_in_body(lease.envelope)) is not None:
+            lease.due = anyio.current_time() + (eta - self._session.now()).total_seconds()
+        if not lease.is_suspect:
             to(lease)
+        elif lease.due > anyio.current_time():
+            self._tasks.start_soon(self._park_when_due, lease, to)
+        else:
+            self._park(lease, to)
+
+    async def _park_when_due(self, lease: Lease, to: Callable[[Lease], None]) -> None:
+        await anyio.sleep_until(lease.due)
+        if not lease.settled:
+            self._park(lease, to)
+
+    def _park(self, lease: Lease, to: Callable[[Lease], None]) -> None:
+        self._parked.add(lease)
+        self._suspects.add(lease, (lease, to))
+
+    def _has_room(self, *, alone: bool) -> bool:
+        now = anyio.current_time()
+        waiting = sum(lease.due > now and lease.on_settled is not None and not lease.settled for lease in self._held)
+        return worker.has_room(self._window.used - waiting, alone=alone)
 
     async def _start_suspect(self, lease: Lease, to: Callable[[Lease], None]) -> None:
         """Report a suspect's start once the worker has a free slot for it, or for its last attempt no other task."""
@@ -175,7 +194,7 @@ class Leases(shared.Leases):
         is_last = policy.is_last(lease.message.attempt)
         async with self._window.paused():
             with anyio.move_on_after(shared.ALONE_WAIT_S):
-                while not lease.settled and not worker.has_room(self._window.used, alone=is_last):  # noqa: ASYNC110
+                while not lease.settled and not self._has_room(alone=is_last):  # noqa: ASYNC110
                     await anyio.sleep(0.05)
             if not await _persist(lease.report_start, max(self.invisible_s, CLOSE_S)) or lease.settled:
                 self.settle(lease, Outcome.RELEASE)

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import sys
+from base64 import b64decode
 from collections.abc import Callable
+from datetime import datetime
 from functools import cache, wraps
 from typing import Any
 
 from celery import signals
+from kombu import Message
+from kombu.serialization import prepare_accept_content
 
+from trimq.celery.envelope import Envelope, parse_eta
 from trimq.logs import library_log
 
-__all__ = ["has_room", "install", "is_running", "mark_revoked", "warn_unavailable"]
+__all__ = ["eta_in_body", "has_room", "install", "is_running", "mark_revoked", "warn_unavailable"]
 
 log = library_log(__name__)
 
@@ -43,6 +48,24 @@ def _capacity() -> int:
     if autoscaler is not None and not pool.is_green and hasattr(pool, "grow"):
         return int(autoscaler.max_concurrency)
     return int((pool.limit if pool.is_green else pool.num_processes) or 1)
+
+
+def eta_in_body(envelope: Envelope) -> datetime | None:
+    """Return the eta of a task in protocol 1, for which this worker will wait, or None."""
+    if _controller is None or "task" in envelope["headers"]:
+        return None
+    try:
+        is_encoded = envelope["properties"].get("body_encoding") == "base64"
+        body = Message(
+            b64decode(envelope["body"]) if is_encoded else envelope["body"],
+            content_type=envelope["content-type"],
+            content_encoding=envelope["content-encoding"],
+            headers=envelope["headers"],
+            accept=prepare_accept_content(_controller.app.conf.accept_content),
+        ).decode()
+        return parse_eta(body.get("eta"))
+    except Exception:  # the worker will reject it, with the reason
+        return None
 
 
 def mark_revoked(task_id: str) -> None:
