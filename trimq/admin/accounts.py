@@ -703,7 +703,10 @@ async def change_rights(
         await session.request(leader, RequestCode.AUTH_UPDATE_ACL, ext, acl.to_json())
     rules = [rule for rule in (_rules(before) if before else ()) if rule.allow and not rule.default]
     had = {(rule.resource, action) for rule in rules for action in rule.actions}
-    return [right for right in rights if right in had]
+    whole = {
+        each.resource for each in _custom_entries(before, "Allow") if each.sourceIps and "All" in (each.actions or ())
+    }
+    return [right for right in rights if right in had or right[0] in whole]
 
 
 def _custom_entries(acl: AclInfo | None, decision: str) -> list[PolicyEntry]:
