@@ -260,13 +260,15 @@ def failure_frame(response: Response, outcome: WriteOutcome) -> bytes:
 
     RocketMQ's clients get codes that make them retry the same message, which is then deduplicated by its id.
     """
+    ext = leader_ext(outcome.leader)
     if outcome.result is EntryFate.LOST:
+        ext |= Reason.NOT_LEADER.ext
         code = ResponseCode.NOT_STORED if response.is_trimq else ResponseCode.SERVICE_NOT_AVAILABLE
         remark = "not stored: leadership changed before the request was replicated"
     else:
         code = ResponseCode.OUTCOME_UNKNOWN if response.is_trimq else ResponseCode.SYSTEM_ERROR
         remark = "outcome unknown: the request was not confirmed in time and may be stored; retry the same request"
-    return encode_response(response.opaque, response.serialize, int(code), leader_ext(outcome.leader), remark)
+    return encode_response(response.opaque, response.serialize, int(code), ext, remark)
 
 
 def refusal_frame(response: Response, refused: Refused) -> bytes:
