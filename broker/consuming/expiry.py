@@ -24,7 +24,7 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
-from broker.metadata.retry_topics import is_retry, retry_destination, subscribed_topic
+from broker.metadata.retry_topics import is_retry, subscribed_topic
 from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from broker.topics.copies import dead_letter, note_first_pop, origin_topic, retry_of
@@ -305,7 +305,9 @@ class LeaseExpiry(Component):
             message = dead_letter(record, group.name, origin, state, self._clock.wall_ms())
             self._counters.add("dead_letters", 1, origin.decode(errors="replace"), group.name)
         else:
-            topic = source if is_retry(subscribed) else retry_destination(tables, group.name, subscribed, source)
+            topic = source
+            if not is_retry(subscribed):
+                topic = self._subscriptions.retry_destination(group.name, subscribed, source)
             message = retry_of(record, topic, origin, state, self._clock.wall_ms())
         note_first_pop(message, pop_ms)
         return message

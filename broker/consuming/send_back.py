@@ -221,9 +221,10 @@ class SendBackProcessor(Component):
         own_limit = header.max_reconsume_times if request.command.version >= MAX_RECONSUME_VERSION else None
         policy = consumer_policy(retry_policy(info.settings), own_limit)
         queues = settings_of(info.settings).retry_queue_nums
+        is_exact = header.attempt > 0 and (header.handle or header.delay_level < 0)
         return transition(
             DeliveryEvent.REJECTED if header.delay_level < 0 else DeliveryEvent.FAILED,
-            header.attempt if header.handle and header.attempt > 0 else max(record.reconsume_times + 1, header.attempt),
+            header.attempt if is_exact else max(record.reconsume_times + 1, header.attempt),
             policy if queues > 0 else policy.limited_to(1),
             Failure(header.reason, header.error_type),
         )

@@ -125,6 +125,22 @@ class SubscriptionRegistry(Component):
         info = self._tables.groups.get(group)
         return self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
 
+    def is_pulled(self, group: str, topic: str) -> bool:
+        """Return whether the group last read a topic by pull. For dead letters, only this term's reads are known."""
+        usage: Usage | Subscription | None
+        if topic.startswith(names.DLQ_PREFIX):
+            usage = self._observed.get(group, {}).get(topic)
+        else:
+            tables = self._admission.view.tables
+            info = tables.groups.get(group)
+            usage = None if info is None else tables.subscriptions.get(info.gid, topic)
+        return usage is not None and usage.mode == "pull"
+
+    def retry_destination(self, group: str, origin: str, source: str) -> str:
+        """Return the topic for the next attempt of a message that was popped from `origin` and is now in `source`."""
+        pushed = names.retry_topic(group)
+        return pushed if self.is_pulled(group, origin) and source != pushed else names.retry_topic(group, origin)
+
     def pop_policy(self, group: GroupInfo, topic: str) -> RetryPolicy:
         """Return the retry policy for a group's popped messages of a topic, with its consumers' own limit."""
         policy, own = retry_policy(group.settings), self._max_attempts(group, topic)

@@ -34,7 +34,6 @@ __all__ = [
     "owners",
     "pop_retries",
     "possible_owners",
-    "retry_destination",
     "subscribed_topic",
 ]
 
@@ -74,14 +73,6 @@ def subscribed_topic(name: str, group: str = "") -> str:
 def pop_retries(tables: Tables, group: str, topic: str) -> Topic | None:
     """Return a subscription's pop retry topic, or None if it has had no message yet."""
     return tables.topics.get(retry_topic(group, topic).encode())
-
-
-def retry_destination(tables: Tables, group: str, origin: str, source: str) -> str:
-    """Return the topic for the next attempt of a popped message that was sent to `origin` and is now in `source`."""
-    info = tables.groups.get(group)
-    subscription = tables.subscriptions.get(info.gid, origin) if info is not None else None
-    pulls = subscription is not None and subscription.mode == "pull"
-    return retry_topic(group) if pulls and source != retry_topic(group) else retry_topic(group, origin)
 
 
 def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, is_leased: Callable[[int], bool]) -> str:

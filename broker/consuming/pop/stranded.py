@@ -162,14 +162,14 @@ class StrandedRetries(Component):
         leased = [cursor for queue in queues if (cursor := self._cursors.at(group.gid, queue.key)).unfinished]
         if not unread and not leased:  # any lease may become ready, without a change of its queue
             return None
-        subscription = view.tables.subscriptions.get(group.gid, owner.topic)
-        if subscription is None or members is None or not members.has_push_members:
+        if members is None or not members.has_push_members:
             return CHECK_S
-        if subscription.mode != "pull":
+        if not self._subscriptions.is_pulled(*owner):
+            subscription = view.tables.subscriptions.get(group.gid, owner.topic)
             topic = view.topic(owner.topic.encode())
             reads = members.pushes(owner.topic) or self._subscriptions.by_pattern(group, owner.topic) is not None
             # the queues moved, so no pull arrives here
-            if reads and topic is not None and not self._queues.served(topic):
+            if reads and subscription is not None and topic is not None and not self._queues.served(topic):
                 usage = Usage("pull", subscription.expression, subscription.expression_type)
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
@@ -237,6 +237,6 @@ class StrandedRetries(Component):
         return [owner for owner, since in since_ms.items() if since == min(since_ms.values())]
 
     def _copy(self, owner: RetryOwner, record: Record) -> PutMessage:
-        topic = retry_topics.retry_destination(self._admission.view.tables, *owner, record.topic.decode())
+        topic = self._subscriptions.retry_destination(*owner, record.topic.decode())
         state = Redeliver(record.reconsume_times, None)
         return retry_of(record, topic, owner.topic.encode(), state, self._clock.wall_ms())

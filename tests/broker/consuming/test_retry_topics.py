@@ -17,7 +17,7 @@ from tests.broker.helpers.pop import create
 from tests.broker.helpers.wildcards import bodies
 from tests.broker.pop_user import PopUser
 from tests.broker.support import START_MS, User, World, open_local
-from trimq import Client, Retry, Start
+from trimq import Client, DeadLetter, Retry, Start, Suspend
 from trimq.message import pop
 from trimq.sim import Simulation, simulate
 from trimq.wire.codes import RequestCode
@@ -167,3 +167,34 @@ async def test_a_legacy_retry_that_is_in_flight_can_be_acknowledged(autojump_clo
         assert (await user.request(RequestCode.ACK_MESSAGE, ack.to_ext())).code == 0
         assert (new.handle.offset, replica.state.pop.invisible) == (0, 1)
         assert (await consumer.ack(new), replica.state.pop.invisible) == (0, 0)
+
+
+@pytest.mark.parametrize("outcome", [Retry, Suspend])
+@pytest.mark.parametrize("idle_s", [0, 12])
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_a_reader_of_dead_letters_gets_its_retry_after_a_change_to_push(sim, outcome, idle_s):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "job")
+        async with consume(mq, "pop", "g") as jobs, await anext(jobs):
+            raise DeadLetter("no")
+        async with mq.pop("%DLQ%g", group="reader", start=Start.FIRST) as letters, await anext(letters):
+            raise outcome(after=timedelta(seconds=5))
+        await trio.sleep(idle_s)
+        async with mq.subscribe("%DLQ%g", group="reader", max_attempts=1) as letters:
+            assert len(await bodies(letters, 30)) == 1
+        assert (await mq.admin.lag("reader")).messages == 0
+
+
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_a_push_consumer_dead_letters_a_retry_whose_last_pop_timed_out(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "job")
+        async with mq.pop("jobs", group="g", start=Start.FIRST, invisible=2, max_attempts=1) as jobs:
+            await anext(jobs)
+            await trio.sleep(4)
+        async with mq.subscribe("jobs", group="g", max_attempts=1) as jobs:
+            assert await bodies(jobs, 10) == []
+        async with mq.admin.dead_letters("g") as letters:
+            assert [letter.attempts async for letter in letters.read()] == [1]

@@ -170,7 +170,7 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     max_reconsume_times: I32 | None = None
     bname: str = ""
     attempt: I32 = -1
-    """trimq extension: the attempt that failed, from a consumer that retries in place."""
+    """trimq extension: the attempt that failed, from a consumer that retries in place. Exact for a dead letter."""
     reason: str = ""
     """trimq extension: the failure reason, stored with a dead letter."""
     error_type: str = ""
