@@ -362,11 +362,7 @@ class CronSchedules(DeliveryLoop):
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
-        if due < now - LATE_MS:
-            log.warning(
-                "a schedule's message is late",
-                extra={"schedule": f"{topic.tid}:{schedule.name}", "seconds": (now - due) // 1000},
-            )
+        if (late_ms := now - due) > LATE_MS:
             due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
         following = occurrence(schedule.cron, schedule.zone, due)
         message = _message(schedule, topic, due)
@@ -378,6 +374,11 @@ class CronSchedules(DeliveryLoop):
             [SCHEDULES_DUE.put(key, following)], [message]
         ):
             return now
+        if late_ms > LATE_MS:
+            log.warning(
+                "a schedule's message is late",
+                extra={"schedule": f"{topic.tid}:{schedule.name}", "seconds": late_ms // 1000},
+            )
         self._counters.timers_delivered += 1
         return following
 
