@@ -51,9 +51,11 @@ def _capacity() -> int:
 
 
 def eta_in_body(envelope: Envelope) -> datetime | None:
-    """Return the eta of a task in protocol 1, for which this worker will wait, or None."""
-    if _controller is None or "task" in envelope["headers"]:
+    """Return the eta of a task in protocol 1, or None. A worker discards a revoked one without waiting."""
+    if _controller is None or "eta" in envelope["headers"]:
         return None
+    from celery.worker import state
+
     try:
         is_encoded = envelope["properties"].get("body_encoding") == "base64"
         body = Message(
@@ -63,8 +65,8 @@ def eta_in_body(envelope: Envelope) -> datetime | None:
             headers=envelope["headers"],
             accept=prepare_accept_content(_controller.app.conf.accept_content),
         ).decode()
-        return parse_eta(body.get("eta"))
-    except Exception:  # the worker will reject it, with the reason
+        return None if body.get("id") in state.revoked else parse_eta(body.get("eta"))
+    except Exception:  # another protocol, or the worker will reject it with the reason
         return None
 
 
