@@ -24,10 +24,10 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
-from broker.metadata.retry_topics import is_retry, subscribed_topic
+from broker.metadata.retry_topics import is_retry
 from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
-from broker.topics.copies import dead_letter, note_first_pop, origin_topic, retry_of
+from broker.topics.copies import dead_letter, note_first_pop, origin_topic, read_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, transition
 from trimq.errors import first_cause
 from trimq.message import names, properties
@@ -255,7 +255,7 @@ class LeaseExpiry(Component):
             cursor.finish(change, [offset])
             return []
         group = self._admission.view.tables.groups.by_id[cursor.gid]  # a deleted group has no leases
-        policy = self._subscriptions.pop_policy(group, _popped_topic(record, group.name))
+        policy = self._subscriptions.pop_policy(group, read_topic(record, group.name))
         state = transition(_EVENTS[lease.state], record.reconsume_times + lease.failures + 1, policy)
         if isinstance(state, Redeliver) and cursor.stays(lease, failed=uses_attempt(lease)):
             cursor.requeue(change, [offset], failed=uses_attempt(lease))
@@ -264,7 +264,7 @@ class LeaseExpiry(Component):
             state = Dead(state.attempts, Failure("its consumer went silent in the last attempt"))
             log.warning(
                 "dead-lettering a message that may have killed its consumers",
-                extra={"group": group.name, "topic": _popped_topic(record, group.name), "id": _id_of(record)},
+                extra={"group": group.name, "topic": read_topic(record, group.name), "id": _id_of(record)},
             )
         cursor.copied(change, offset)
         return [PendingCopy(record, partial(self._copy, group, state, lease.pop_ms), group.name)]
@@ -298,8 +298,9 @@ class LeaseExpiry(Component):
         if is_retry(source) and tables.topics.is_orphan(record):
             return None
         adopted = source == names.retry_topic(group.name)
-        subscribed = _popped_topic(record, group.name)
-        if adopted and isinstance(state, Redeliver) and (is_retry(subscribed) or tables.topics.get(origin) is None):
+        subscribed = read_topic(record, group.name)
+        is_unknown = is_retry(subscribed) or tables.topics.get(subscribed.encode()) is None
+        if adopted and isinstance(state, Redeliver) and is_unknown:
             state = Dead(state.attempts, Failure("pop retry: the message names no topic of this replica group"))
         if isinstance(state, Dead):
             message = dead_letter(record, group.name, origin, state, self._clock.wall_ms())
@@ -330,14 +331,6 @@ class LeaseExpiry(Component):
 def _due(timers: LeaseTimers) -> Iterator[LeaseTimer]:
     """Take up to `DUE_MAX` timers that are due now, one at a time."""
     return islice(iter(partial(timers.take_due, trio.current_time()), None), DUE_MAX)
-
-
-def _popped_topic(record: Record, group: str) -> str:
-    """Return the topic that the group popped to get this message, or a retry of it."""
-    source = record.topic.decode()
-    if source == names.retry_topic(group):
-        return origin_topic(record, group).decode(errors="replace")
-    return subscribed_topic(source, group)
 
 
 def _id_of(record: Record) -> str:

@@ -81,7 +81,7 @@ class SubscriptionRegistry(Component):
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
         self._untracked: dict[tuple[str, str], Usage] = {}
-        """This term's usage of topics that get no subscription, such as dead-letter topics, if it has a limit."""
+        """This term's usage of topics that get no subscription: of dead-letter topics, and of others with a limit."""
         self._wake = trio.Event()
         self.fetch_remote: Callable[[str], Awaitable[None]] | None = None
         """Copies a topic's subscriptions from the other replica groups."""
@@ -129,7 +129,7 @@ class SubscriptionRegistry(Component):
         """Return whether the group last read a topic by pull. For dead letters, only this term's reads are known."""
         usage: Usage | Subscription | None
         if topic.startswith(names.DLQ_PREFIX):
-            usage = self._observed.get(group, {}).get(topic)
+            usage = self._untracked.get((group, topic))
         else:
             tables = self._admission.view.tables
             info = tables.groups.get(group)
@@ -250,7 +250,7 @@ class SubscriptionRegistry(Component):
     def _record(self, group: str, topic: str, usage: Usage, start: StartPolicy) -> None:
         if not self._is_tracked(group, topic):
             self._untracked.pop((group, topic), None)
-            if usage.max_attempts:
+            if usage.max_attempts or topic.startswith(names.DLQ_PREFIX):
                 self._untracked[group, topic] = usage
         elif not self.ensure(group, topic, usage, start):
             key = self._admission.ensure_group(group).gid, topic

@@ -17,11 +17,12 @@ from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.record import Record
 from trimq.message.sysflag import HOST_MASK
 
-__all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_topic", "retry_of"]
+__all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_topic", "read_topic", "retry_of"]
 
 _ATTEMPTS_MAX: Final = (1 << 31) - 2
 """The highest attempt count. A record holds it in 32 bits, and gRPC reports a delivery attempt that is one higher."""
 _FIRST_FAILURE: Final = properties.FIRST_FAILURE.encode()
+_RETRIED_DLQ: Final = properties.RETRIED_DLQ.encode()
 _FIRST_POP_TIME: Final = FIRST_POP_TIME.encode()
 
 
@@ -49,6 +50,15 @@ def origin_topic(record: Record, group: str) -> bytes:
     return named or subscribed_topic(record.topic.decode(), group).encode()
 
 
+def read_topic(record: Record, group: str) -> str:
+    """Return the topic that the group read to get this message, or a retry of it."""
+    source = record.topic.decode()
+    if source != names.retry_topic(group):
+        return subscribed_topic(source, group)
+    dlq = (properties.get(record.properties, _RETRIED_DLQ) or b"").decode(errors="replace")
+    return dlq if dlq.startswith(names.DLQ_PREFIX) else origin_topic(record, group).decode(errors="replace")
+
+
 def _attempted(record: Record, topic: str, attempts: int) -> PutMessage:
     """Return a copy for queue 0 of a retry or dead-letter topic."""
     message = copy_of(record)
@@ -67,6 +77,8 @@ def retry_of(record: Record, topic: str, origin: bytes, state: Redeliver, now_ms
     """Return the copy for the next attempt, in the retry topic `topic`. `origin` is the original topic."""
     message = _attempted(record, topic, state.attempts)
     notes = {b"RETRY_TOPIC": origin, b"ORIGIN_MESSAGE_ID": _original_id(record)}
+    if (read := subscribed_topic(record.topic.decode())).startswith(names.DLQ_PREFIX):
+        notes[_RETRIED_DLQ] = read.encode()
     if state.attempts == 1 > record.reconsume_times:
         notes[_FIRST_FAILURE] = b"%d" % now_ms
     message.properties = properties.annotated(message.properties, notes)
@@ -84,7 +96,7 @@ def dead_letter(record: Record, group: str, origin: bytes, state: Dead, now_ms: 
         properties.DLQ_ERROR_TYPE.encode(): state.cause.error_type.encode(),
         _FIRST_FAILURE: first or b"",
     }
-    raw = properties.without(message.properties, *properties.PLACE, *properties.DELAYS, *notes)
+    raw = properties.without(message.properties, *properties.PLACE, *properties.DELAYS, _RETRIED_DLQ, *notes)
     notes = {name: value for name, value in notes.items() if value}
     if len(properties.updated(raw, notes)) > properties.MAX_BYTES:
         raw = properties.without(raw, *properties.STAMPS, b"WAIT")

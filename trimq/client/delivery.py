@@ -33,8 +33,9 @@ from trimq.client.time_limit import grace_s
 from trimq.client.timing import EventLoop
 from trimq.errors import TrimqError
 from trimq.logs import library_log
-from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX
+from trimq.message.names import RETRY_PREFIX
 from trimq.message.pop import FIRST_POP_TIME
+from trimq.message.properties import RETRIED_DLQ
 from trimq.message.retry import DELAY_MAX_S, UNACKNOWLEDGED_LAST, Failure, RetryPolicy
 from trimq.wire.body.holds import Delay
 
@@ -72,8 +73,7 @@ class HandlerQueue:
         self._instance = instance
         self._options = options
         self._limits = options.limits
-        # A dead letter carries another group's attempts, and must reach a handler regardless.
-        self._attempts_max = inf if any(name.startswith(DLQ_PREFIX) for name in options.topics) else own_limit(options)
+        self._attempts_max = own_limit(options)
         self._readers = readers
         self._running = running
         self._retries = Retries(instance, options)
@@ -566,8 +566,9 @@ def _lease_of(message: Received) -> QueueLease:
 
 
 def _has_failed_before(lease: QueueLease, message: Received) -> bool:
-    """Return whether the group has failed a message in place or under pop. A sender can set a count too."""
-    was_popped = lease.reader.queue.topic.startswith(RETRY_PREFIX) and FIRST_POP_TIME in message.all_properties
+    """Return whether the group has failed a message in place or under pop. A dead letter has another's attempts."""
+    found = message.all_properties
+    was_popped = message.queue.topic.startswith(RETRY_PREFIX) and FIRST_POP_TIME in found and RETRIED_DLQ not in found
     return was_popped or lease.history.attempts.get(message.offset, 1) > 1
 
 

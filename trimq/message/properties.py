@@ -51,6 +51,7 @@ __all__ = [
     "RECONSUME_TIME",
     "REPLY_TO_CLIENT",
     "RESERVED",
+    "RETRIED_DLQ",
     "RETRY_TOPIC",
     "SHARDING_KEY",
     "SPECIAL",
@@ -115,6 +116,8 @@ DLQ_ERROR_TYPE: Final = "__DLQ_ERROR_TYPE"
 """The class of the last exception that the handler raised."""
 FIRST_FAILURE: Final = "__FIRST_FAILURE_MS"
 """The time of the first failed attempt, in a retry or a dead letter."""
+RETRIED_DLQ: Final = "__RETRIED_DLQ"
+"""A trimq extension, in the retry of a dead letter: the topic that it was read from, which `RETRY_TOPIC` is not."""
 FIRST_STORED: Final = "__FIRST_STORED_MS"
 """A trimq extension: the store time of the original, in an imported message of a compacted topic."""
 MSG_TYPE: Final = "MSG_TYPE"
@@ -134,7 +137,7 @@ RESERVED: Final[frozenset[str]] = frozenset(
         "INNER_NUM", "INNER_BASE", "INNER_MULTI_DISPATCH", "INNER_MULTI_QUEUE_OFFSET", "DUP_INFO", "BUYER_ID",
         "TRANSFER_FLAG", "CORRECTION_FLAG", "MQ2_FLAG", "REDIRECT", "PROPERTY_FORWARD_QUEUE_ID", "TRACE_CONTEXT",
         "BORN_TIMESTAMP", "__BORNHOST", "DLQ_ORIGIN_TOPIC", "DLQ_ORIGIN_MESSAGE_ID", "__CRC32#", FIRST_STORED,
-        FIRST_FAILURE, "acceptsErrorReply",
+        FIRST_FAILURE, RETRIED_DLQ, "acceptsErrorReply",
     }
 )
 # fmt: on
@@ -148,7 +151,7 @@ STAMPS: Final = (b"MSG_REGION", b"TRACE_ON", b"CLUSTER")
 """The properties added by the broker that accepts a message."""
 FAILURE: Final = (DLQ_REASON.encode(), DLQ_ERROR_TYPE.encode(), FIRST_FAILURE.encode())
 """The failure record of a retry or a dead letter."""
-ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", *FAILURE)
+ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", RETRIED_DLQ.encode(), *FAILURE)
 """The origin of a retry or a dead letter. Valid only in retry and dead-letter topics."""
 MARKS: Final = (
     *PLACE, *STAMPS, *ORIGIN, b"POP_CK", b"POP_CK_OFFSET", b"1ST_POP_TIME",

@@ -198,3 +198,20 @@ async def test_a_push_consumer_dead_letters_a_retry_whose_last_pop_timed_out(sim
             assert await bodies(jobs, 10) == []
         async with mq.admin.dead_letters("g") as letters:
             assert [letter.attempts async for letter in letters.read()] == [1]
+
+
+@pytest.mark.parametrize("before", ["subscribe", "pop"])
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_a_reader_of_dead_letters_gets_its_retry_after_a_change_to_pop(sim, before):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "job")
+        async with consume(mq, "pop", "g") as jobs, await anext(jobs):
+            raise DeadLetter("no")
+        async with getattr(mq, before)("%DLQ%g", group="reader", start=Start.FIRST) as letters, await anext(letters):
+            raise Retry(after=timedelta(seconds=5))
+        async with mq.subscribe("%DLQ%g", group="reader") as letters:
+            assert await bodies(letters, 2) == []
+        await trio.sleep(6)
+        async with mq.pop("%DLQ%g", group="reader") as letters:
+            assert len(await bodies(letters, 30)) == 1
