@@ -230,7 +230,7 @@ class Backlog:
 
     def _origin_filter(self, origins: Collection[bytes]) -> RecordFilter:
         def test(retry: RecordHead) -> bool:
-            return properties.get(retry.properties, b"RETRY_TOPIC") in origins and self._has_topic(retry)
+            return properties.read_from(retry.properties) in origins and self._has_topic(retry)
 
         deleted = self._state.topics.last_deleted
         return RecordFilter(f"from {sorted(origins)}, deleted before {deleted}", None, test)

@@ -145,7 +145,7 @@ class DelayedRetryCounts:
         for record in [record for part in found.parts for record in unpack_records(part)]:
             topic = (properties.get(record.properties, b"REAL_TOPIC") or b"").decode(errors="replace")
             if is_retry(topic):
-                origin = properties.get(record.properties, b"RETRY_TOPIC") or b""
+                origin = properties.read_from(record.properties)
                 kind = _Kind(record.queue_id, timed, origin, retried_topic(record))
                 runs = self._retries.setdefault(topic, {})
                 if kind not in runs:

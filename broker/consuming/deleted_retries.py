@@ -22,7 +22,7 @@ from broker.server.request import Request
 from broker.server.routes import route
 from broker.slices import Sliced
 from broker.store.message_store import Found
-from broker.topics.copies import origin_topic
+from broker.topics.copies import origin_notes, origin_topic
 from broker.topics.resolver import Queues
 from trimq.message import names, properties
 from trimq.message.record import Record, pack_record, unpack_records
@@ -91,7 +91,7 @@ def _record_at(offset: int, found: Found) -> Record | None:
 
 def _as_delayed(record: Record, group: str, due_ms: int) -> bytes:
     notes = {
-        b"RETRY_TOPIC": origin_topic(record, group),
+        **origin_notes(record, origin_topic(record, group)),
         b"REAL_TOPIC": names.retry_topic(group).encode(),
         b"REAL_QID": b"0",
         b"TIMER_OUT_MS": b"%d" % due_ms,

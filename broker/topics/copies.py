@@ -17,12 +17,11 @@ from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.record import Record
 from trimq.message.sysflag import HOST_MASK
 
-__all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_topic", "read_topic", "retry_of"]
+__all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_notes", "origin_topic", "read_topic", "retry_of"]
 
 _ATTEMPTS_MAX: Final = (1 << 31) - 2
 """The highest attempt count. A record holds it in 32 bits, and gRPC reports a delivery attempt that is one higher."""
 _FIRST_FAILURE: Final = properties.FIRST_FAILURE.encode()
-_RETRIED_DLQ: Final = properties.RETRIED_DLQ.encode()
 _FIRST_POP_TIME: Final = FIRST_POP_TIME.encode()
 
 
@@ -55,8 +54,15 @@ def read_topic(record: Record, group: str) -> str:
     source = record.topic.decode()
     if source != names.retry_topic(group):
         return subscribed_topic(source, group)
-    dlq = (properties.get(record.properties, _RETRIED_DLQ) or b"").decode(errors="replace")
-    return dlq if dlq.startswith(names.DLQ_PREFIX) else origin_topic(record, group).decode(errors="replace")
+    return properties.read_from(record.properties).decode(errors="replace") or source
+
+
+def origin_notes(record: Record, origin: bytes) -> dict[bytes, bytes]:
+    """Return the properties that name the origin of a record's copy."""
+    notes = {b"RETRY_TOPIC": origin}
+    if (read := subscribed_topic(record.topic.decode())).startswith(names.DLQ_PREFIX):
+        notes[properties.RETRIED_DLQ.encode()] = read.encode()
+    return notes
 
 
 def _attempted(record: Record, topic: str, attempts: int) -> PutMessage:
@@ -76,9 +82,7 @@ def _original_id(record: Record) -> bytes:
 def retry_of(record: Record, topic: str, origin: bytes, state: Redeliver, now_ms: int) -> PutMessage:
     """Return the copy for the next attempt, in the retry topic `topic`. `origin` is the original topic."""
     message = _attempted(record, topic, state.attempts)
-    notes = {b"RETRY_TOPIC": origin, b"ORIGIN_MESSAGE_ID": _original_id(record)}
-    if (read := subscribed_topic(record.topic.decode())).startswith(names.DLQ_PREFIX):
-        notes[_RETRIED_DLQ] = read.encode()
+    notes = {**origin_notes(record, origin), b"ORIGIN_MESSAGE_ID": _original_id(record)}
     if state.attempts == 1 > record.reconsume_times:
         notes[_FIRST_FAILURE] = b"%d" % now_ms
     message.properties = properties.annotated(message.properties, notes)
@@ -90,13 +94,13 @@ def dead_letter(record: Record, group: str, origin: bytes, state: Dead, now_ms: 
     message = _attempted(record, names.dlq_topic(group), state.attempts)
     first = b"%d" % now_ms if state.attempts == 1 else properties.get(message.properties, _FIRST_FAILURE)
     notes = {  # most important first, in case not all fit
-        b"RETRY_TOPIC": origin,
+        **origin_notes(record, origin),
         properties.DLQ_REASON.encode(): state.cause.reason.encode(),
         b"ORIGIN_MESSAGE_ID": _original_id(record),
         properties.DLQ_ERROR_TYPE.encode(): state.cause.error_type.encode(),
         _FIRST_FAILURE: first or b"",
     }
-    raw = properties.without(message.properties, *properties.PLACE, *properties.DELAYS, _RETRIED_DLQ, *notes)
+    raw = properties.without(message.properties, *properties.PLACE, *properties.DELAYS, *notes)
     notes = {name: value for name, value in notes.items() if value}
     if len(properties.updated(raw, notes)) > properties.MAX_BYTES:
         raw = properties.without(raw, *properties.STAMPS, b"WAIT")

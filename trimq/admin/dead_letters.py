@@ -45,7 +45,7 @@ from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
-from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
+from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE, RETRIED_DLQ
 from trimq.message.record import unpack_records
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
@@ -544,8 +544,10 @@ class DeadLetters:
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic
         if retry_queues is not None:
+            read_from = letter.properties.get(RETRIED_DLQ)
+            _put(properties, RETRIED_DLQ, read_from)
             try:
-                queue = await retry_queues.choose(letter.topic, letter.queue.group, letter.properties)
+                queue = await retry_queues.choose(read_from or letter.topic, letter.queue.group, letter.properties)
             except TrimqError as error:
                 return error
             topic = queue.topic

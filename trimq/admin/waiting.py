@@ -22,7 +22,7 @@ from trimq.client.model import Queue
 from trimq.client.pull_consumer import PullConsumer
 from trimq.errors import BadInput, NoRoute
 from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
-from trimq.message.properties import get
+from trimq.message.properties import get, read_from
 from trimq.message.record import Record, iter_records
 from trimq.plural import plural
 from trimq.wire.body import fastjson
@@ -145,7 +145,7 @@ class Waiting:
         async for properties, record in self._deleted_retries():
             if _topic(properties) in topics:
                 yield record
-            elif (get(properties, b"RETRY_TOPIC") or b"").decode(errors="replace") in topics:
+            elif read_from(properties).decode(errors="replace") in topics:
                 self.unread += 1
 
     async def _deleted_retries(self) -> AsyncIterator[tuple[bytes, bytes]]:

@@ -33,7 +33,7 @@ from trimq.client.time_limit import grace_s
 from trimq.client.timing import EventLoop
 from trimq.errors import TrimqError
 from trimq.logs import library_log
-from trimq.message.names import RETRY_PREFIX
+from trimq.message.names import retry_topic
 from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.properties import RETRIED_DLQ
 from trimq.message.retry import DELAY_MAX_S, UNACKNOWLEDGED_LAST, Failure, RetryPolicy
@@ -105,7 +105,7 @@ class HandlerQueue:
         history, guard = lease.history, self._guard
         if (history.probation or history.suspects or guard.is_isolating) and not guard.admits(lease, message):
             return False
-        if message.attempt > self._attempts_max and _has_failed_before(lease, message):
+        if message.attempt > self._attempts_max and _has_failed_before(self._options.group, lease, message):
             lease.unstored += 1
             self._tasks.start_soon(self._dead_letter_unseen, lease, message)
             return False
@@ -565,10 +565,10 @@ def _lease_of(message: Received) -> QueueLease:
     return owner
 
 
-def _has_failed_before(lease: QueueLease, message: Received) -> bool:
+def _has_failed_before(group: str, lease: QueueLease, message: Received) -> bool:
     """Return whether the group has failed a message in place or under pop. A dead letter has another's attempts."""
     found = message.all_properties
-    was_popped = message.queue.topic.startswith(RETRY_PREFIX) and FIRST_POP_TIME in found and RETRIED_DLQ not in found
+    was_popped = message.queue.topic == retry_topic(group) and FIRST_POP_TIME in found and RETRIED_DLQ not in found
     return was_popped or lease.history.attempts.get(message.offset, 1) > 1
 
 

@@ -74,6 +74,7 @@ __all__ = [
     "marks_for",
     "parse",
     "priority_of",
+    "read_from",
     "updated",
     "without",
     "without_spent_delay",
@@ -117,7 +118,7 @@ DLQ_ERROR_TYPE: Final = "__DLQ_ERROR_TYPE"
 FIRST_FAILURE: Final = "__FIRST_FAILURE_MS"
 """The time of the first failed attempt, in a retry or a dead letter."""
 RETRIED_DLQ: Final = "__RETRIED_DLQ"
-"""A trimq extension, in the retry of a dead letter: the topic that it was read from, which `RETRY_TOPIC` is not."""
+"""A trimq extension, in the copies of a dead letter that another group has failed: the topic that it was read from."""
 FIRST_STORED: Final = "__FIRST_STORED_MS"
 """A trimq extension: the store time of the original, in an imported message of a compacted topic."""
 MSG_TYPE: Final = "MSG_TYPE"
@@ -324,3 +325,8 @@ try:
     from trimq.message._fast import without_properties as without
 except ImportError:  # installed without a compiler
     get, parse, updated, without = get_in_python, parse_in_python, updated_in_python, without_in_python
+
+
+def read_from(raw: bytes) -> bytes:
+    """Return the topic from which a group first read a message that is now in its retry topic, or b""."""
+    return get(raw, RETRIED_DLQ.encode()) or get(raw, b"RETRY_TOPIC") or b""

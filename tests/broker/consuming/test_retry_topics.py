@@ -202,7 +202,7 @@ async def test_a_push_consumer_dead_letters_a_retry_whose_last_pop_timed_out(sim
 
 @pytest.mark.parametrize("before", ["subscribe", "pop"])
 @simulate(seeds=1, settings=CALM(nodes=1))
-async def test_a_reader_of_dead_letters_gets_its_retry_after_a_change_to_pop(sim, before):
+async def test_a_reader_of_dead_letters_gets_its_retry_and_a_redrive_after_a_change_to_pop(sim, before):
     async with sim.client() as mq:
         await mq.admin.create_topic("jobs", queues=1)
         await mq.send("jobs", "job")
@@ -213,5 +213,11 @@ async def test_a_reader_of_dead_letters_gets_its_retry_after_a_change_to_pop(sim
         async with mq.subscribe("%DLQ%g", group="reader") as letters:
             assert await bodies(letters, 2) == []
         await trio.sleep(6)
+        assert (await mq.admin.lag("reader", "%DLQ%g")).messages == 1
         async with mq.pop("%DLQ%g", group="reader") as letters:
+            with trio.fail_after(30):
+                async with await anext(letters):
+                    raise DeadLetter("not this time")
+            async with mq.admin.dead_letters("reader") as own:
+                assert [done.error async for done in own.redrive()] == [None]
             assert len(await bodies(letters, 30)) == 1
