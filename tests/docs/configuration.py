@@ -38,7 +38,7 @@ A broker reads one file per replica (`trimq-broker -c FILE`), and a name server 
 case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value and a space starts a comment, except in a password.
 After credentials, or an unquoted `storePathRootDir` or `kvConfigPath`, it is an error.
 
-An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged with any similar
+An invalid value prevents startup, and the error says why. An unknown key is ignored, and logged with any similar
 known key. If its name asks for authentication or TLS that the server would not provide, like `aclEnabled` or `useSSL`, it
 prevents startup. That check knows only the words ACL, auth, SASL, SSL and TLS, and near misses of known keys.
 
@@ -90,7 +90,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 s",
         "raftBindAddress": "the address on which replication listens, for a machine behind NAT. Defaults to this replica's IP address in `dLegerPeers`, or else `bindAddress`",
         "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
-        "raftElectionMs": "the election timeout; at least four heartbeats. Raise it on machines that stall",
+        "raftElectionMs": "the election timeout; at least four heartbeats, and the same in all files of a process. Raise it on machines that stall",
         "raftUnsafeAsyncFlush": "acknowledge before fsync, so a power loss can lose acknowledged messages. For benchmarks only",
         "inSyncReplicas": "SYNC_MASTER: how many replicas, including the master, must have a message before it is acknowledged",
         "minInSyncReplicas": "master and slaves: reject sends when fewer replicas are in sync. At most `inSyncReplicas`",
@@ -108,7 +108,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "fileReservedSeconds": "if above 0, overrides `fileReservedTime` and deletes at any hour",
         "deleteWhen": "the hours of the day in which expired segments are deleted",
         "diskMaxUsedSpaceRatio": "above this disk usage, delete expired segments at any hour",
-        "diskSpaceCleanForciblyRatio": "above this disk usage, delete the oldest segments even if they have not expired",
+        "diskSpaceCleanForciblyRatio": "above this disk usage, delete the oldest segments even if they have not expired; at least `diskMaxUsedSpaceRatio`",
         "diskReserveBytes": "free space that producers may not use, at most 5 % of the disk; 0 disables it",
         "cleanFileForciblyEnable": "if false, never delete segments that have not expired",
         "tierLocation": "the directory or bucket for [tiered storage](tiering.md); empty disables it",
@@ -142,7 +142,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "authenticationEnabled": "like `aclEnable`, but without `aclFile`",
         "authorizationEnabled": "same as `authenticationEnabled`",
         "initAuthenticationUser": "an admin account that is created if it does not exist: the first account, or a way to regain access",
-        "initMonitoringUser": "an account that may read the cluster's state and metrics, created in the same way",
+        "initMonitoringUser": "an account that may read the cluster's state and metrics, created in the same way. It needs a configured admin",
         "innerClientAuthenticationCredentials": "the account for this broker's own requests, created in the same way. It also authenticates [peers](security.md#authentication-between-brokers), and must be the same in all files",
         "peerAuthenticationRequired": "reject peers that lack these credentials",
         "aclFile": "with `aclEnable`: a `plain_acl.yml` to import while there are no accounts, or a directory with that file and `acl`. Defaults to `conf` in `ROCKETMQ_HOME`, or the directory of this file",
@@ -168,7 +168,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "duplicateWindowSeconds": "the window for [deduplication](guarantees.md#deduplication) by message id, used for RocketMQ's clients; 0 disables it",
     },
     "Limits": {
-        "maxMessageSize": "larger messages are rejected. A value above 4 MiB is lowered to that, with a notice in the log",
+        "maxMessageSize": "messages that are larger as sent, after any compression, are rejected. A value between 4 MiB and 2 GiB is lowered to 4 MiB, with a notice in the log",
         "maxFrameSize": "a connection that sends a larger request is closed",
         "maxConnectionsPerAddress": "further connections are rejected. 0 means half of the [broker's limit](limits.md)",
         "longPollingEnable": "hold a pull from an empty queue until a message arrives, or the client's timeout expires",
@@ -306,7 +306,7 @@ def document() -> str:
     lines += [
         "## RocketMQ keys that prevent startup",
         "",
-        "trimq does not support these settings, and ignoring them would be unsafe. In place of `true`, a word such as `yes` is only\nlogged as having no effect.",
+        "trimq does not support these settings, and ignoring them would be unsafe. A broker only logs a word such as `yes` in place of\n`true`, as having no effect.",
         "",
     ]
     lines += ["| key | value | reason |", "|---|---|---|"]
