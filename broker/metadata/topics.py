@@ -264,9 +264,10 @@ def op_for(known: Topic | None, settings: TopicPut) -> TopicPut:
 
 def retried_topic(record: Record | RecordHead) -> bytes:
     """Return the topic with which a retry is deleted, or b"" for a dead letter or its retry, which outlive theirs."""
-    if properties.get(record.properties, properties.DLQ_REASON.encode()) is not None:
+    raw = record.properties
+    if properties.get(raw, properties.DLQ_REASON.encode()) or properties.get(raw, properties.RETRIED_DLQ.encode()):
         return b""
-    return properties.get(record.properties, b"RETRY_TOPIC") or b""
+    return properties.get(raw, b"RETRY_TOPIC") or b""
 
 
 def _outer_parts(name: str) -> Sequence[str]:

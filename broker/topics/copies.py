@@ -70,7 +70,8 @@ def _attempted(record: Record, topic: str, attempts: int) -> PutMessage:
     message = copy_of(record)
     message.topic, message.queue_id, message.reconsume_times = topic.encode(), 0, min(attempts, _ATTEMPTS_MAX)
     claimed = () if names.is_derived(record.topic.decode()) else properties.ORIGIN  # older versions did not strip these
-    message.properties = properties.without(record.properties, b"POP_CK", *claimed)
+    inherited = (_FIRST_POP_TIME,) if record.topic.decode().startswith(names.DLQ_PREFIX) else ()
+    message.properties = properties.without(record.properties, b"POP_CK", *claimed, *inherited)
     return message
 
 

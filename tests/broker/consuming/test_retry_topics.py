@@ -17,7 +17,9 @@ from tests.broker.helpers.pop import create
 from tests.broker.helpers.wildcards import bodies
 from tests.broker.pop_user import PopUser
 from tests.broker.support import START_MS, User, World, open_local
+from tests.spec.catalog import SECRET, in_cluster
 from trimq import Client, DeadLetter, Retry, Start, Suspend
+from trimq.admin.accounts import rights_of
 from trimq.message import pop
 from trimq.sim import Simulation, simulate
 from trimq.wire.codes import RequestCode
@@ -221,3 +223,31 @@ async def test_a_reader_of_dead_letters_gets_its_retry_and_a_redrive_after_a_cha
             async with mq.admin.dead_letters("reader") as own:
                 assert [done.error async for done in own.redrive()] == [None]
             assert len(await bodies(letters, 30)) == 1
+
+
+@in_cluster
+async def test_a_push_readers_redrive_needs_neither_the_first_group_nor_its_topic(cluster, mq, a, b):
+    async def redrive(client):
+        async with client.admin.dead_letters("reader") as letters:
+            assert [done.error async for done in letters.redrive([each async for each in letters.read()])] == [None]
+
+    async def delivered():
+        async with mq.subscribe("other", group="reader") as letters:
+            return len(await bodies(letters, 5))
+
+    for topic in "jobs", "other":
+        await mq.admin.create_topic(topic, queues=1)
+    await mq.admin.create_account("ops", secret=SECRET, rights=rights_of(read=["jobs"], use=["reader"]))
+    await mq.send("jobs", "job")
+    async with consume(mq, "pop", "first") as jobs, await anext(jobs):
+        raise DeadLetter("no")
+    async with mq.subscribe("%DLQ%first", group="reader", start=Start.FIRST) as letters, await anext(letters):
+        raise DeadLetter("not this time")
+    await trio.sleep(2)
+    async with cluster.connect("ops") as limited:
+        await redrive(limited)
+    assert await delivered() == 1
+    await mq.admin.delete_group("first")
+    await redrive(mq)
+    await mq.admin.delete_topic("jobs")
+    assert await delivered() == 1
