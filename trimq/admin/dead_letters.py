@@ -402,8 +402,6 @@ class DeadLetters:
         self._session = session
         self._instance = reader._instance
         self._prepared: set[str] = set()
-        self._is_denied: dict[str, bool] = {}
-        """For other groups' dead-letter topics, whether this account lacks the right to read them."""
 
     async def read(self, *, again: bool = True) -> AsyncGenerator[DeadLetterMessage, None]:
         """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
@@ -546,8 +544,10 @@ class DeadLetters:
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic
         if retry_queues is not None:
+            read_from = letter.properties.get(RETRIED_DLQ)
+            if read_from == self._topic:  # the group has read its own dead letters, and the copy is for its workers
+                read_from = None
             try:
-                read_from = await self._read_from(letter, retry_queues)
                 queue = await retry_queues.choose(read_from or letter.topic, letter.queue.group, letter.properties)
             except TrimqError as error:
                 return error
@@ -567,24 +567,6 @@ class DeadLetters:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
             return BadRequest(f"{error.message}; remove a property with trimq dlq edit --set NAME=")
-
-    async def _read_from(self, letter: DeadLetterMessage, retry_queues: RetryQueues) -> str | None:
-        """Return the other group's dead-letter topic that a letter's copy should name, if it was read from one.
-
-        Naming it takes the right to read it. Only pop consumers need it, so the others' redrives work without that.
-        """
-        topic = letter.properties.get(RETRIED_DLQ)
-        if topic is None or topic == self._topic:
-            return None
-        if topic not in self._is_denied:
-            try:
-                await self._reader.read(Queue(topic, letter.queue.group, 0), 0, max=1, wait=0)
-                self._is_denied[topic] = False
-            except TrimqError as error:
-                self._is_denied[topic] = isinstance(error, Denied)
-        if self._is_denied[topic] and not await retry_queues.pops(letter.queue.group, letter.properties):
-            return None
-        return topic
 
     async def _queues(self) -> Sequence[Queue]:
         try:

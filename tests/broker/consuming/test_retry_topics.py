@@ -20,7 +20,7 @@ from tests.broker.support import START_MS, User, World, open_local
 from tests.spec.catalog import SECRET, in_cluster
 from trimq import Client, DeadLetter, Retry, Start, Suspend
 from trimq.admin.accounts import rights_of
-from trimq.message import pop
+from trimq.message import pop, properties
 from trimq.sim import Simulation, simulate
 from trimq.wire.codes import RequestCode
 from trimq.wire.headers.pop import AckHeader
@@ -246,8 +246,13 @@ async def test_a_push_readers_redrive_needs_neither_the_first_group_nor_its_topi
     await trio.sleep(2)
     async with cluster.connect("ops") as limited:
         await redrive(limited)
-    assert await delivered() == 1
-    await mq.admin.delete_group("first")
-    await redrive(mq)
+        assert await delivered() == 1
+        await mq.admin.delete_group("first")
+        await redrive(limited)
     await mq.admin.delete_topic("jobs")
     assert await delivered() == 1
+
+
+@pytest.mark.parametrize(("claimed", "topic"), [(b"%DLQ%g", b"%DLQ%g"), (b"payments", b"own")])
+def test_a_retry_can_claim_only_a_dead_letter_topic_beside_its_origin(claimed, topic):
+    assert properties.read_from(b"RETRY_TOPIC\x01own\x02__RETRIED_DLQ\x01%b\x02" % claimed) == topic
