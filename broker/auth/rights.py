@@ -58,7 +58,7 @@ INSPECT: Final[Right] = (Need(CLUSTER, (GET,), ()),)
 
 _READ: Final = Need(TOPIC, (SUB,), ("topic",))
 _USE: Final = Need(GROUP, (SUB,), ("consumerGroup",))
-_ORIGIN: Final = re.compile(rb"(?:^|\x02)RETRY_TOPIC\x01([^\x02]+)")
+_ORIGIN: Final = re.compile(rb"(?:^|\x02)(?:RETRY_TOPIC|__RETRIED_DLQ)\x01([^\x02]+)")
 
 
 def _is_ordinary_send(command: Command) -> bool:
@@ -74,7 +74,7 @@ def _claimed_origins(command: Command) -> Iterable[str]:
         return ()
     texts = [command.ext.get(field, "").encode(errors="replace") for field in ("properties", "i")]
     with suppress(RecordError):  # not a batch
-        texts += [each.properties for each in iter_batch(command.body)] if b"RETRY_TOPIC" in command.body else ()
+        texts += [each.properties for each in iter_batch(command.body)] if b"RETR" in command.body else ()
     return {topic.decode(errors="replace") for text in texts for topic in _ORIGIN.findall(text)}
 
 

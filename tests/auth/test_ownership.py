@@ -107,6 +107,7 @@ async def test_a_consumer_cannot_forge_a_dead_letter_of_another_topic(autojump_c
             assert (await shop.send(target, b"x")).code == 0
             assert (await shop.send(target, b"x", props={"RETRY_TOPIC": "sales"})).code == 0
             assert (await shop.send(target, b"x", props={"RETRY_TOPIC": "pay"})).code == DENIED
+            assert (await shop.send(target, b"x", props={"__RETRIED_DLQ": "%DLQ%other"})).code == DENIED
         forged = encode_batch([BatchElement(b"x", b"RETRY_TOPIC\x01pay\x02", 0)])
         assert (await shop.send("%DLQ%shop", forged, batch=True)).code == DENIED
 

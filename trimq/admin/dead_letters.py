@@ -402,6 +402,8 @@ class DeadLetters:
         self._session = session
         self._instance = reader._instance
         self._prepared: set[str] = set()
+        self._is_denied: dict[str, bool] = {}
+        """For other groups' dead-letter topics, whether this account lacks the right to read them."""
 
     async def read(self, *, again: bool = True) -> AsyncGenerator[DeadLetterMessage, None]:
         """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
@@ -544,10 +546,8 @@ class DeadLetters:
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic
         if retry_queues is not None:
-            read_from = letter.properties.get(RETRIED_DLQ)
-            if read_from == self._topic:  # the group has read its own dead letters, and the copy is for its workers
-                read_from = None
             try:
+                read_from = await self._read_from(letter, retry_queues)
                 queue = await retry_queues.choose(read_from or letter.topic, letter.queue.group, letter.properties)
             except TrimqError as error:
                 return error
@@ -567,6 +567,25 @@ class DeadLetters:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
             return BadRequest(f"{error.message}; remove a property with trimq dlq edit --set NAME=")
+
+    async def _read_from(self, letter: DeadLetterMessage, retry_queues: RetryQueues) -> str | None:
+        """Return the other group's dead-letter topic that a letter's copy should name, if it was read from one.
+
+        Naming it takes the right to read it, which earlier releases did not need for a redrive to push consumers.
+        """
+        topic, replica_group = letter.properties.get(RETRIED_DLQ), letter.queue.group
+        if topic is None or topic == self._topic:
+            return None
+        if topic not in self._is_denied:
+            self._is_denied[topic] = not await _may_read(self._session, replica_group, topic)
+            if self._is_denied[topic]:
+                log.warning(
+                    "this account may not read the group's source topic, so its redrives reach only push consumers",
+                    extra={"group": self.group, "topic": topic},
+                )
+        if self._is_denied[topic] and not await retry_queues.pops(replica_group, letter.properties):
+            return None
+        return topic
 
     async def _queues(self) -> Sequence[Queue]:
         try:
@@ -624,3 +643,15 @@ async def require_group(admin: GroupAdmin, group: str) -> None:
         check_group(group)
         with suppress(BadRequest):  # the group exists, but its policy differs between replica groups
             await admin.retry_policy(group)
+
+
+async def _may_read(session: Session, replica_group: str, topic: str) -> bool:
+    """Return whether this account has the right to read a topic, which need not exist."""
+    header = QueryMessageHeader(topic=topic, key="none", max_num=1, begin_timestamp=0, end_timestamp=0)
+    try:
+        await session.request(replica_group, RequestCode.QUERY_MESSAGE, header.to_ext())
+    except Denied:
+        return False
+    except (BrokerError, NoRoute):
+        pass  # nothing was found
+    return True

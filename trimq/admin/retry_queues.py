@@ -45,14 +45,14 @@ class RetryQueues:
             return Queue(self._topic, replica_group, 0)
         if readable:  # whatever the members do now, they may pop by the time that they read it
             return Queue(self._topic, readable[0], 0)
-        if await self._pops(replica_group, properties):
+        if await self.pops(replica_group, properties):
             raise NoRoute(
                 f"topic {topic!r} has no readable queue, so the pop consumers of {self._group} cannot get this message",
                 advice="create it if it was deleted, or else run trimq doctor; then redrive again",
             )
         return Queue(self._topic, replica_group, 0)
 
-    async def _pops(self, replica_group: str, properties: Mapping[str, str]) -> bool:
+    async def pops(self, replica_group: str, properties: Mapping[str, str]) -> bool:
         """Return whether the group's members pop or, if it has none, whether the dead letter was popped."""
         if replica_group not in self._members:
             try:

@@ -328,9 +328,6 @@ except ImportError:  # installed without a compiler
 
 
 def read_from(raw: bytes) -> bytes:
-    """Return the topic from which a group first read a message that is now in its retry topic, or b"".
-
-    `RETRIED_DLQ` needs no right of its own, so it must not make a message pass for one of an ordinary topic.
-    """
+    """Return the topic from which a group first read a message that is now in its retry topic, or b""."""
     dlq = get(raw, RETRIED_DLQ.encode()) or b""
     return dlq if dlq.startswith(b"%DLQ%") else get(raw, b"RETRY_TOPIC") or b""

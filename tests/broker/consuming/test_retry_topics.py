@@ -249,6 +249,8 @@ async def test_a_push_readers_redrive_needs_neither_the_first_group_nor_its_topi
         assert await delivered() == 1
         await mq.admin.delete_group("first")
         await redrive(limited)
+        assert await delivered() == 1
+    await redrive(mq)
     await mq.admin.delete_topic("jobs")
     assert await delivered() == 1
 
