@@ -138,10 +138,17 @@ def test_a_topic_that_has_messages_at_the_destination_is_left_alone(
     topic = fresh("t")
 
     async def both() -> None:
-        for namesrv in (old, new):
+        for namesrv, queues in (old, 4), (new, 1):
             async with trimq.connect(namesrv) as mq:
+                await mq.admin.create_topic(topic, queues=queues)
                 await mq.send(topic, b"x")
 
+    async def queues_there():
+        async with trimq.connect(new) as mq, mq.pull() as reader:
+            return await reader.queues(topic)
+
     trio.run(both)
+    before = trio.run(queues_there)
     result = run("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", topic, "--until-quiet", "2", status=1)
     assert "is not empty" in result.stderr
+    assert trio.run(queues_there) == before

@@ -29,7 +29,7 @@ import msgspec
 import trimq
 from trimq.admin.consumers import copy_changes
 from trimq.admin.history import Schedule
-from trimq.admin.topics import topic_table
+from trimq.admin.topics import queue_offsets, topic_table
 from trimq.admin.waiting import Waiting
 from trimq.backup.catalog import (
     ACCOUNTS,
@@ -217,6 +217,7 @@ class Mirror:
         await self._destination.plan(brokers)
         new = [span for span in queues if span.place not in self._followed]
         await self._check_destination(reader, there, new)  # before anything is written to it
+        await self._check_empty([span.place for span in new if str(span.place) not in self._tracks.queues])
         await self._sync_topics()
         if new:
             if not self._tracks.released:
@@ -262,6 +263,24 @@ class Mirror:
             self._tracks.forget(str(queue), target.group, target.topic)
 
         await map_concurrently(check, known, most=AT_ONCE)
+
+    async def _check_empty(self, queues: Sequence[trimq.Queue]) -> None:
+        """Raise `BadRequest` if the destination has messages in the ordinary queues that these would be copied to."""
+        session, targets = self._target.admin.session, set(map(self._destination.queue, queues))
+        for group in sorted({target.group for target in targets} - {LOGICAL_GROUP}):
+            present = (await topic_table(session, group)).topicConfigTable.keys()
+            for topic in sorted({target.topic for target in targets if target.group == group} & present):
+                for queue, bounds in (await queue_offsets(session, topic, group) or {}).items():
+                    if (target := trimq.Queue(topic, group, queue.queueId)) in targets:
+                        self._require_empty(target, bounds.maxOffset)
+
+    def _require_empty(self, target: trimq.Queue, end: int) -> None:
+        # After the cutover, a group's first retry at the source may come after its first at the destination.
+        if end and not (self._resumed and group_of_retry(target.topic)):
+            raise BadRequest(
+                f"destination queue {target} is not empty",
+                advice="mirror into a cluster without this topic, or select other topics",
+            )
 
     def _unreleased(self, name: str) -> BrokerLayout:
         """Return the topics and consumer groups of a destination broker that are still the mirror's to set up."""
@@ -370,12 +389,7 @@ class Mirror:
         _, scanned = await there.bounds(target)
         if track is None:
             end = scanned
-            # After the cutover, a group's first retry at the source may come after its first at the destination.
-            if end and not (self._resumed and group_of_retry(span.topic)):
-                raise BadRequest(
-                    f"destination queue {target} is not empty",
-                    advice="mirror into a cluster without this topic, or select other topics",
-                )
+            self._require_empty(target, end)
             track = MirroredQueue(source=span.first, target=end, foreign=0 if end else None)
             self._tracks.queues[str(span.place)] = track
             await self._save()
