@@ -237,6 +237,8 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
     waiting = {name: Waiting(mq, name) for name in brokers}
     undecided = sum([await each.undecided() for each in waiting.values()])
     async with mq.pull() as reader:
+        for name, each in waiting.items():
+            await _warn_of_pops(reader, each, name, brokers[name].cluster)
         delayed = {
             name: await _save_delayed(each.read(reader, brokers[name].topics), folder, name)
             for name, each in waiting.items()
@@ -261,6 +263,18 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
         accounts=None if logins is None else len(logins),
         accounts_checksum=accounts_checksum,
     )
+
+
+async def _warn_of_pops(reader: trimq.PullConsumer, waiting: Waiting, broker: str, cluster: str) -> None:
+    try:
+        if await waiting.has_unsettled_pops(reader, cluster):
+            log.warning(
+                "%s may have unacknowledged popped messages, which their groups will not get after a restore: "
+                "stop the pop and gRPC consumers, wait for their invisible time, and back up again",
+                broker,
+            )
+    except TrimqError as error:  # a backup needs no right on RocketMQ's system topics
+        log.warning("cannot tell whether %s has unacknowledged popped messages: %s", broker, error)
 
 
 def _check_readable(brokers: Mapping[str, BrokerLayout], queues: Sequence[QueueSpan]) -> None:
