@@ -3,6 +3,7 @@
 import gc
 import logging
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -85,3 +86,11 @@ def _longest_first(items: list[pytest.Item]) -> None:
         seconds = timeout.args[0] if timeout else int("slow" in item.keywords)
         longest[item.path] = max(longest.get(item.path, 0), seconds)
     items.sort(key=lambda item: longest[item.path], reverse=True)
+
+
+@pytest.fixture
+def interruptible() -> Iterator[None]:
+    """Restore the SIGINT handler within the block, because a shell's background jobs and their children ignore it."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -77,14 +76,6 @@ def test_kernel_partitions_lose_nothing_or_report_what_is_missing(tmp_path: Path
     assert "kernel-partition (leader isolated)" in done.stderr.decode()
     assert result["failover_ms"]["max"] > 150, "nobody had to be elected: nothing was cut"
     assert left_behind(tmp_path) == []
-
-
-@pytest.fixture
-def interruptible() -> Iterator[None]:
-    """Restore the SIGINT handler within the block, because a shell's background jobs and their children ignore it."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
 
 
 @pytest.mark.long

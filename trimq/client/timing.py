@@ -146,7 +146,8 @@ class Waitable(Protocol):
 class _Sleeper:
     """A Trio event for one task that waits once. It costs half as much as `trio.Event`.
 
-    The task must wait immediately after creating it, because an earlier `set` is lost.
+    The task must wait immediately after creating it, because an earlier `set` is lost. A `KeyboardInterrupt` within
+    a method would leave a task registered that does not sleep, or the reverse.
     """
 
     __slots__ = ("_task",)
@@ -154,15 +155,17 @@ class _Sleeper:
     def __init__(self) -> None:
         self._task: trio.lowlevel.Task | None = None
 
+    @trio.lowlevel.enable_ki_protection
     def set(self) -> None:
         task = self._task
         if task is not None:
             self._task = None
             trio.lowlevel.reschedule(task)
 
-    def wait(self) -> Awaitable[object]:
+    @trio.lowlevel.enable_ki_protection
+    async def wait(self) -> None:
         self._task = trio.lowlevel.current_task()
-        return trio.lowlevel.wait_task_rescheduled(self._cancelled)  # noqa: ASYNC105  # the caller awaits it
+        await trio.lowlevel.wait_task_rescheduled(self._cancelled)
 
     def _cancelled(self, _raise: object) -> trio.lowlevel.Abort:
         self._task = None

@@ -364,7 +364,7 @@ def run_drill(
             # The history is a large, growing heap without cycles. Frequent garbage collections would stall the probes.
             gc.freeze()
             gc.set_threshold(200_000, 50, 1000)
-            result = trio.run(drill.run)
+            result = trio.run(drill.run, restrict_keyboard_interrupt_to_checkpoints=True)
     except NamespaceError as error:
         click.echo(f"drill: {error}; use --fault partition to block the same links inside the brokers", err=True)
         return 2

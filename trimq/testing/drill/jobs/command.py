@@ -31,7 +31,14 @@ def run_job_drill(directory: Path, plan: Plan, *, base_port: int | None, seed: i
     (directory / JOB_DRILL_MARKER).touch()
     with plain_interrupt(), open_cluster(Fault.KILL, directory, base_port) as cluster:
         rng = random.Random(f"{seed}/jobs")
-        history, invalid = trio.run(_run, cluster, plan, rng, lambda line: click.echo(line, err=as_json))
+        history, invalid = trio.run(
+            _run,
+            cluster,
+            plan,
+            rng,
+            lambda line: click.echo(line, err=as_json),
+            restrict_keyboard_interrupt_to_checkpoints=True,
+        )
     (directory / "history.json").write_bytes(msgspec.json.encode(history))
     result = validate(history, plan.disruptions())
     result.invalid = invalid or result.invalid

@@ -1,0 +1,26 @@
+"""Ctrl-C can arrive between any two statements of a Trio program."""
+
+import signal
+
+import pytest
+import trio
+
+from trimq.client.timing import _Sleeper
+
+
+def test_ctrl_c_just_before_a_wait_leaves_no_task_to_wake(monkeypatch, interruptible):
+    sleep = trio.lowlevel.wait_task_rescheduled
+
+    def interrupted(abort):
+        signal.raise_signal(signal.SIGINT)
+        return sleep(abort)
+
+    async def main():
+        sleeper = _Sleeper()
+        with pytest.raises(KeyboardInterrupt):
+            await sleeper.wait()
+        sleeper.set()
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(trio.lowlevel, "wait_task_rescheduled", interrupted)
+    trio.run(main)
