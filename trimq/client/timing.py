@@ -144,10 +144,10 @@ class Waitable(Protocol):
 
 
 class _Sleeper:
-    """A Trio event for one task that waits once. It costs half as much as `trio.Event`.
+    """A Trio event for one task that waits once. It is cheaper than `trio.Event`.
 
-    The task must wait immediately after creating it, because an earlier `set` is lost. A `KeyboardInterrupt` within
-    a method would leave a task registered that does not sleep, or the reverse.
+    The task must wait immediately after creating it, because an earlier `set` is lost. The methods are protected
+    from `KeyboardInterrupt`, which would leave a task registered that does not sleep, or the reverse.
     """
 
     __slots__ = ("_task",)
