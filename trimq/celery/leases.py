@@ -76,7 +76,7 @@ class Lease(shared.Lease):
         self.stays_in_queue = popped.awaits_start
         """Whether its broker keeps a released message in its place."""
         self.due = -inf
-        """When its task can start, if that waits in the worker for an eta."""
+        """When its task can start, in seconds on the event loop's clock, if it waits in the worker for an eta."""
         self.revoked = False
         self.has_failed = False
         """Whether its task has killed its process, or was killed. Requeueing it then uses an attempt."""
