@@ -9,14 +9,14 @@ from trimq.client.timing import _Sleeper
 
 
 def test_ctrl_c_just_before_a_wait_leaves_no_task_to_wake(monkeypatch, interruptible):
-    sleep = trio.lowlevel.wait_task_rescheduled
+    sleep, sleeper = trio.lowlevel.wait_task_rescheduled, _Sleeper()
 
     def interrupted(abort):
-        signal.raise_signal(signal.SIGINT)
+        if abort == sleeper._cancelled:  # the event loops of other threads call this function too
+            signal.raise_signal(signal.SIGINT)
         return sleep(abort)
 
     async def main():
-        sleeper = _Sleeper()
         with pytest.raises(KeyboardInterrupt):
             await sleeper.wait()
         sleeper.set()
