@@ -49,6 +49,9 @@ def test_accounts_are_copied_once(secured: str, new: str, tmp_path: Path) -> Non
     assert "not copied" not in first.stderr
     assert "0 accounts copied; left unchanged at the destination: app, former, root" in run(*command).stderr
     assert trio.run(accounts, new) == trio.run(accounts, secured)
+    run("account", "delete", "former", "-n", new, "--yes")
+    assert "accounts that the destination has deleted (former)" in run(*command).stderr
+    assert [name for name, *_ in trio.run(accounts, new)] == ["app", "root"]
 
 
 def test_a_retry_topic_that_appears_after_the_switch_is_appended(

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import anyio.to_thread
+import msgspec
 
 import trimq
 from trimq.admin.accounts import acl_of, put_account, users_at
 from trimq.admin.replica_groups import is_trimq
 from trimq.backup.catalog import read_accounts
 from trimq.backup.cluster import replica_groups
+from trimq.backup.tracks import load_tracks, write_tracks
 from trimq.errors import BadRequest, BrokerError
 from trimq.wire.body.account import AclInfo, UserInfo
 from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import AccountRecord
 
-__all__ = ["CopiedAccounts", "copy_accounts"]
+__all__ = ["CopiedAccounts", "copy_accounts", "mirror_accounts"]
 
 _Account = tuple[UserInfo, AclInfo | None, dict[str, int]]
 """An account, its policies and its quotas."""
@@ -25,6 +30,8 @@ class CopiedAccounts:
     created: list[str]
     kept: list[str]
     """Accounts that already existed at the destination and were not changed."""
+    deleted: list[str] = field(default_factory=list)
+    """Accounts that the destination has deleted since an earlier run, and that were not created again."""
 
 
 async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAccounts:
@@ -32,17 +39,37 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
 
     If the target rejects some accounts, raises `BadRequest` after copying the others.
     """
+    return await _copy(source, target, {})
+
+
+async def mirror_accounts(source: trimq.Client, target: trimq.Client, file: Path) -> CopiedAccounts:
+    """Like `copy_accounts`, but record them in a mirror's state file, so that a deleted one stays deleted."""
+    tracks = await anyio.to_thread.run_sync(load_tracks, file)
+    try:
+        return await _copy(source, target, tracks.accounts)
+    finally:
+        with anyio.CancelScope(shield=True):  # waits for the disk only
+            await anyio.to_thread.run_sync(write_tracks, file, msgspec.json.encode(tracks))
+
+
+async def _copy(source: trimq.Client, target: trimq.Client, seen: dict[str, set[str]]) -> CopiedAccounts:
+    """Copy the accounts. `seen` has those that each target broker has had, and is updated."""
     accounts, session = await _read(source), target.admin.session
     own = session.credentials.user if session.credentials else None
     created: set[str] = set()
     refused: dict[str, str] = {}
-    for group in await replica_groups(target):
-        present = {user.username for user in await users_at(session, group.name)}
+    groups = [group.name for group in await replica_groups(target)]
+    deleted = {name for group in groups if group in seen for name in seen[group] - await _names(target, group)}
+    deleted &= accounts.keys()
+    for group in groups:
+        present = await _names(target, group)
+        seen.setdefault(group, set()).update(present)
         # The first account enables authentication, so it must be the one that signs our requests.
-        for name in sorted(accounts.keys() - present, key=lambda name: (name != own, name)):
+        for name in sorted(accounts.keys() - present - deleted, key=lambda name: (name != own, name)):
             try:
-                await put_account(session, group.name, *accounts[name])
+                await put_account(session, group, *accounts[name])
                 created.add(name)
+                seen[group].add(name)
             except BrokerError as error:
                 refused[name] = f"{name} ({error.remark})"
     if refused:
@@ -50,7 +77,11 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
             f"the destination rejected these accounts: {', '.join(refused.values())}",
             advice="change them at the source or create them at the destination, then run the command again",
         )
-    return CopiedAccounts(sorted(created), sorted(accounts.keys() - created))
+    return CopiedAccounts(sorted(created), sorted(accounts.keys() - created - deleted), sorted(deleted))
+
+
+async def _names(mq: trimq.Client, group: str) -> set[str]:
+    return {user.username or "" for user in await users_at(mq.admin.session, group)}
 
 
 async def _read(mq: trimq.Client) -> dict[str, _Account]:

@@ -77,6 +77,8 @@ class Tracks(msgspec.Struct, kw_only=True):
     """The (topic, name) of each schedule that the destination was given, and may have deleted since."""
     savepoints: set[tuple[str, int, tuple[str, ...]]] = set()
     """The same for savepoints: the name, the token, and the topics that were selected."""
+    accounts: dict[str, set[str]] = {}
+    """Destination broker → the accounts that it has had, and may have deleted since."""
 
     def forget(self, queue: str, broker: str, topic: str) -> None:
         """Start again with a source queue, whose copy is in this destination broker and topic."""

@@ -250,7 +250,7 @@ async def _mirror(
     as_json: bool,
 ) -> None:
     import trimq
-    from trimq.backup.accounts import copy_accounts
+    from trimq.backup.accounts import mirror_accounts
     from trimq.backup.catalog import ACCOUNTS
     from trimq.backup.mirror import Mirror, Mirrored
 
@@ -264,9 +264,11 @@ async def _mirror(
 
     if accounts:
         async with connect_source() as old, trimq.connect(namesrv) as new:
-            copied = await copy_accounts(old, new)
+            copied = await mirror_accounts(old, new, file)
         kept = f"; left unchanged at the destination: {', '.join(copied.kept)}" if copied.kept else ""
         echo(f"{plural(len(copied.created), 'account')} copied{kept}", err=True)
+        if copied.deleted:
+            echo(f"not copied: accounts that the destination has deleted ({', '.join(copied.deleted)})", err=True)
     async with connect_source() as old, trimq.connect(namesrv) as new:
         done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(report, quiet_s)
     if accounts:
