@@ -12,6 +12,7 @@ import trio
 import trimq
 from tests.backup.helpers.backup import fill
 from tests.backup.support import run
+from trimq.admin.placement import Placement
 from trimq.backup import restore
 from trimq.backup.mirror import Mirror, MirroredQueue
 from trimq.message.record import unpack_records
@@ -132,15 +133,20 @@ def test_a_mirrored_consumer_group_offset_skips_no_messages() -> None:
     assert [track.place(offset) for offset in (105, 121, 122, 123, 124)] == [5, 11, 12, 12, 12]
 
 
+@pytest.mark.parametrize("logical", [False, True])
 def test_a_topic_that_has_messages_at_the_destination_is_left_alone(
-    old: str, new: str, fresh: Names, tmp_path: Path
+    old: str, new: str, fresh: Names, tmp_path: Path, logical: bool
 ) -> None:
     topic = fresh("t")
 
     async def both() -> None:
         for namesrv, queues in (old, 4), (new, 1):
             async with trimq.connect(namesrv) as mq:
-                await mq.admin.create_topic(topic, queues=queues)
+                if logical:
+                    placement = await Placement.of(mq.admin.session, topic)
+                    await placement.change(await placement.spread(queues))
+                else:
+                    await mq.admin.create_topic(topic, queues=queues)
                 await mq.send(topic, b"x")
 
     async def queues_there():

@@ -242,12 +242,7 @@ class Mirror:
         A topic that was recreated at the source and deleted at the destination is copied anew.
         """
         known = [span.place for span in queues if str(span.place) in self._tracks.queues]
-        present = {
-            (name, topic)
-            for name in {self._pairs[queue.group] for queue in known}
-            for group in await replica_groups_of(self._target, name)
-            for topic in (await topic_table(self._target.admin.session, group)).topicConfigTable
-        }
+        present = {(name, topic) for name, topic, _ in await self._present(known)}
 
         async def check(queue: trimq.Queue) -> None:
             track, target = self._tracks.queues[str(queue)], self._destination.queue(queue)
@@ -265,14 +260,23 @@ class Mirror:
         await map_concurrently(check, known, most=AT_ONCE)
 
     async def _check_empty(self, queues: Sequence[trimq.Queue]) -> None:
-        """Raise `BadRequest` if the destination has messages in the ordinary queues that these would be copied to."""
+        """Raise `BadRequest` if the destination has messages in the queues that these would be copied to."""
         session, targets = self._target.admin.session, set(map(self._destination.queue, queues))
-        for group in sorted({target.group for target in targets} - {LOGICAL_GROUP}):
-            present = (await topic_table(session, group)).topicConfigTable.keys()
-            for topic in sorted({target.topic for target in targets if target.group == group} & present):
-                for queue, bounds in (await queue_offsets(session, topic, group) or {}).items():
-                    if (target := trimq.Queue(topic, group, queue.queueId)) in targets:
-                        self._require_empty(target, bounds.maxOffset)
+        for name, topic, group in await self._present(queues):
+            for queue, bounds in (await queue_offsets(session, topic, group) or {}).items():
+                if (target := trimq.Queue(topic, name, queue.queueId)) in targets:
+                    self._require_empty(target, bounds.maxOffset)
+
+    async def _present(self, queues: Sequence[trimq.Queue]) -> list[tuple[str, str, str]]:
+        """Return the (broker name, topic, replica group) of the destination's existing topics for these queues."""
+        wanted = {(target.group, target.topic) for target in map(self._destination.queue, queues)}
+        return [
+            (name, topic, group)
+            for name in sorted({name for name, _ in wanted})
+            for group in await replica_groups_of(self._target, name)
+            for topic in sorted((await topic_table(self._target.admin.session, group)).topicConfigTable)
+            if (name, topic) in wanted
+        ]
 
     def _require_empty(self, target: trimq.Queue, end: int) -> None:
         # After the cutover, a group's first retry at the source may come after its first at the destination.
