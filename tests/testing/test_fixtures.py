@@ -36,6 +36,15 @@ def test_it_takes_settings_and_a_disk(mq: BrokerThread, tmp_path_factory: pytest
     assert list(tmp_path_factory.getbasetemp().glob("trimq*/store/commitlog/*"))
 
 
+@pytest.mark.trimq(broker={"broker_name": "b"})
+@pytest.mark.trimq(raises=ValueError)
+def test_stacked_markers_all_apply(mq):
+    with trimq.blocking.connect(mq.namesrv) as client:
+        assert client.send("orders", b"1").queue.group == "b"
+        with client.subscribe("orders", group="g", start=trimq.Start.FIRST) as orders, next(orders):
+            raise ValueError
+
+
 WRONG = """
 from trimq import Start, blocking
 

@@ -39,10 +39,11 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 def _option(request: pytest.FixtureRequest, name: str, default: Any) -> Any:
-    """Return an argument of the test's closest `trimq` marker."""
-    marker = request.node.get_closest_marker("trimq")
-    given = marker.kwargs if marker is not None else {}
-    if (marker is not None and marker.args) or given.keys() - {"disk", "broker", "raises"}:
+    """Return an argument of the test's `trimq` markers, or if it has none, of its class's or its module's."""
+    found = list(request.node.iter_markers_with_node("trimq"))
+    markers = [marker for node, marker in found if node is found[0][0]]
+    given = {key: value for marker in reversed(markers) for key, value in marker.kwargs.items()}
+    if any(marker.args for marker in markers) or given.keys() - {"disk", "broker", "raises"}:
         raise pytest.UsageError("@pytest.mark.trimq accepts only disk=, broker= and raises=")
     return given.get(name, default)
 
