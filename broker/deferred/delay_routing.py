@@ -34,6 +34,7 @@ from trimq.message.names import TIMER_TOPIC
 from trimq.message.record import Record
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.transaction import make_handle
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "FAR_QUEUE",
@@ -215,6 +216,7 @@ class DelayRouter:
                 ResponseCode.SYSTEM_ERROR,
                 f"broker {self._config.broker_name} does not accept timed messages (timerWheelEnable): use a "
                 "delay level",
+                Reason.TIMERS_DISABLED.ext,
             )
         now = self._clock.wall_ms()
         due = wanted_due(found, now)

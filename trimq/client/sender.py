@@ -435,7 +435,7 @@ class Sender:
             self._reject(link, request, broker_error(response, link.addr))
         elif code == ResponseCode.NOT_LEADER_FOR_QUEUE:
             self._moved(link, request, response)
-        elif code in _PERMANENT_REJECTIONS:
+        elif code in _PERMANENT_REJECTIONS or reason_of(response) == Reason.TIMERS_DISABLED:
             if code == ResponseCode.INVALID_PARAMETER and self._replace_queue(link, request):
                 return
             text = f"the broker rejected the message: {response.remark or response.code}"

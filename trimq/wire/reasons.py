@@ -53,6 +53,8 @@ class Reason(StrEnum):
     """The replica group's feature level is too low for the request."""
     KEYS_FULL = "keys_full"
     """The replica group has no room for another idempotency key."""
+    TIMERS_DISABLED = "timers_disabled"
+    """The broker accepts no message with a delivery time."""
     UNCONFIRMED = "unconfirmed"
     """The message is stored, and waits for a flush or for slaves. A repeat succeeds once they have it."""
     NOT_LEADER = "not_leader"
