@@ -75,6 +75,7 @@ from broker.consuming.prefetch_notices import PrefetchNotices
 from broker.consuming.pull import PullProcessor, Redirect
 from broker.consuming.recovered_ends import RecoveredEnds
 from broker.consuming.redrive import RedriveMarks
+from broker.consuming.relayed import RelayedDeliveries
 from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
 from broker.consuming.subscriptions import SubscriptionRegistry
@@ -187,6 +188,7 @@ class Wiring:
         config, state, store, admission = self.config, self.state, self.store, self.admission
         self._components: list[hooks.Component] = []
         self.clock, self.counters, self.clients = self.env.clock, Counters(), ClientTable()
+        self.relayed = RelayedDeliveries()
         self.pools = WorkerPools.of(config.pool_queue)
         self.extensions = Extensions(config, self.counters)
         self.access = access = Access(
@@ -748,7 +750,7 @@ class Wiring:
         add(Inspection(config, state, store, replicator, clients, statistics))
         add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission, peers))
         add(CleanupAdmin(store))
-        add(ReplicationAdmin(config, replicator, self.store, self.hosting))
+        add(ReplicationAdmin(config, replicator, self.store, self.hosting, self.relayed))
         add(MasterSlaveAdmin(config, state, replicator))
         add(InSyncRecorder(state, admission, replicator))
 
@@ -792,6 +794,7 @@ class Wiring:
             dispatcher.serve,
             pop_waits,
             renewal,
+            self.relayed,
             self.address,
             on_close,
         )

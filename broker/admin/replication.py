@@ -17,6 +17,7 @@ from typing import Protocol
 
 from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.config import BrokerConfig
+from broker.consuming.relayed import RelayedDeliveries
 from broker.hooks import Component
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
@@ -153,13 +154,19 @@ class ReplicationAdmin(Component):
     """Serves membership changes, leadership transfers, and the creation and removal of replica groups."""
 
     def __init__(
-        self, config: BrokerConfig, replicator: RaftReplicator, store: MessageStore, hosting: Hosting | None
+        self,
+        config: BrokerConfig,
+        replicator: RaftReplicator,
+        store: MessageStore,
+        hosting: Hosting | None,
+        relayed: RelayedDeliveries,
     ) -> None:
         self._config = config
         self._replicator = replicator
         self._group = self._config.broker_name
         self._store = store
         self._hosting = hosting
+        self._relayed = relayed
 
     @route(RequestCode.CHANGE_GROUP_MEMBERS, destructive=True)
     async def change_members(self, request: Request) -> bytes:
@@ -233,7 +240,10 @@ class ReplicationAdmin(Component):
                 ResponseCode.ILLEGAL_OPERATION, "this process cannot remove replica groups at run time: stop it instead"
             )
         forgotten = await self._hosting.remove(header)
-        return request.success({"store": self._config.store_dir, "forgotten": str(forgotten).lower()})
+        ext = {"store": self._config.store_dir, "forgotten": str(forgotten).lower()}
+        if header.pause:
+            ext["inFlight"] = str(self._relayed.pause())
+        return request.success(ext)
 
     def _check_group(self, group: str) -> None:
         if group != self._group:

@@ -30,6 +30,7 @@ from msgspec import structs
 
 from broker.config import BrokerConfig
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
+from broker.consuming.relayed import RelayedDeliveries
 from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of
@@ -142,12 +143,14 @@ class Receiving:
         renewal: Renewal,
         assigning: Assigning,
         lite: LiteCalls,
+        relayed: RelayedDeliveries,
     ) -> None:
         self._config = config
         self._state = state
         self._clock = clock
         self._queues = queues
         self._lite = lite
+        self._relayed = relayed
         self._assigning = assigning
         self._renewal = renewal
         self._turn = 0
@@ -157,6 +160,8 @@ class Receiving:
         requested = request.HasField("invisible_duration") and not request.auto_renew
         invisible_ms = _invisible(milliseconds(request.invisible_duration)) if requested else LEASE_MS
         validate_name(check_group, group, Code.ILLEGAL_CONSUMER_GROUP)
+        if self._relayed.is_paused:
+            raise Refusal(Code.HA_NOT_AVAILABLE, f"{self._config.broker_name} is being removed: try again")
         ordered = self._ordered(group)
         poll_ms = milliseconds(request.long_polling_timeout) if request.HasField("long_polling_timeout") else POLL_MS
         own = yield from self._assigning.share(exchange, group, topic)
@@ -205,6 +210,13 @@ class Receiving:
         exchange.undelivered = [hide_request(group, each.topic, each.handle, 0, release=release) for each in found]
         if owner != self._config.broker_name:
             exchange.undelivered = [self._lite.routed(each, group, owner) for each in exchange.undelivered]
+        if self._relayed.is_paused:  # since this poll began
+            releases, exchange.undelivered = exchange.undelivered, ()
+            yield releases
+            return self.nothing()
+        if owner != self._config.broker_name or topic in self._state.topics.logical:
+            ids = [each.message.system_properties.message_id for each in delivered]
+            self._relayed.add(group, ids, invisible_ms)
         if not requested:
             self._renewal.took(exchange.client, group, found)
         return self._describe(OK, delivered)
@@ -282,6 +294,7 @@ class Receiving:
             receipt = entry.receipt_handle
             if status is OK:
                 self._renewal.settled(group, receipt)
+                self._relayed.settled(group, entry.message_id)
             result.entries.add(message_id=entry.message_id, receipt_handle=receipt, status=status)
         result.status.CopyFrom(common(statuses))
         return result
@@ -302,6 +315,7 @@ class Receiving:
         if response.code != ResponseCode.SUCCESS:
             return pb.ChangeInvisibleDurationResponse(status=status_of(response))
         self._renewal.settled(group, request.receipt_handle)
+        self._relayed.change_invisible(group, request.message_id, wanted_ms)
         position = request.receipt_handle.rpartition(" ")[2]
         return pb.ChangeInvisibleDurationResponse(
             status=OK, receipt_handle=f"{hidden(handle, response.ext)} {position}"
@@ -335,6 +349,7 @@ class Receiving:
             return pb.ForwardMessageToDeadLetterQueueResponse(status=OK)
         if SendBackResponse.from_ext(response.ext).acknowledged:
             self._renewal.settled(group, request.receipt_handle)
+            self._relayed.settled(group, request.message_id)
         elif response.code == ResponseCode.SUCCESS:  # the lease is in another replica group, or the leader is older
             entries = [pb.AckMessageEntry(message_id=request.message_id, receipt_handle=request.receipt_handle)]
             yield from self.ack(

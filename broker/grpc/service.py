@@ -24,6 +24,7 @@ from msgspec import structs
 from broker.auth.rights import HEARTBEAT, SEND
 from broker.config import BrokerConfig
 from broker.consuming.pop.waits import PopWaits
+from broker.consuming.relayed import RelayedDeliveries
 from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving
@@ -222,6 +223,7 @@ def open_calls(
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
     waits: PopWaits,
     renewal: Renewal,
+    relayed: RelayedDeliveries,
     address: str,
     on_close: Sequence[Callable[[GrpcClient], None]],
 ) -> None:
@@ -240,7 +242,7 @@ def open_calls(
     lite = LiteCalls(config, state)
     sending, receiving, membership = (
         Sending(config, state, clock, access, gate, counters, grpc.start),
-        Receiving(config, state, clock, queues, renewal, assigning, lite),
+        Receiving(config, state, clock, queues, renewal, assigning, lite, relayed),
         ClientRegistry(config, state, clock, access, renewal),
     )
     kinds = {

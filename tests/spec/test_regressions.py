@@ -334,3 +334,16 @@ def test_a_push_consumer_does_not_run_a_message_whose_last_attempt_crashed_under
         Crash(group="billing_orders"),
         Visit(group="billing_orders"),
     )
+
+
+def test_removing_a_replica_group_repeats_no_message_that_it_has_relayed():
+    check(
+        AddReplicaGroup(),
+        CreateTopic(kind="logical"),
+        Send(),
+        Send(handling="fail once"),
+        Join(mode="grpc-fifo"),
+        Drain(remove=True),
+        nodes=3,
+        seed=7770393,
+    )

@@ -52,6 +52,8 @@ log = library_log(__name__)
 
 POLL_S = 0.25
 UNREGISTER_S = 30.0
+DELIVERIES_S = 30.0
+"""How long a removal waits for the gRPC consumers that have received messages through the replica group."""
 QUIET_S = 35.0
 """Producers of plain topics cache routes for up to 30 s."""
 
@@ -462,6 +464,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         stays += await _give_up(session, group, preview=preview)
     if preview:
         return stays
+    await _finish_deliveries(session, group, addresses)
     for address in addresses:
         await session.request(address, RequestCode.REMOVE_GROUP, RemoveGroupHeader(group=group).to_ext())
     with anyio.move_on_after(UNREGISTER_S):
@@ -473,6 +476,21 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
                 await session.request(leader, RequestCode.FORGET_GROUP, {"brokerName": group})
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
+
+
+async def _finish_deliveries(session: Session, group: str, addresses: Sequence[str]) -> None:
+    """Stop a replica group's deliveries to gRPC consumers, and wait for the acknowledgements that it must relay."""
+    ext = RemoveGroupHeader(group=group, preview=True, pause=True).to_ext()
+    deadline = anyio.current_time() + DELIVERIES_S
+    while True:
+        responses = [await session.request(address, RequestCode.REMOVE_GROUP, ext) for address in addresses]
+        in_flight = sum(int(each.ext.get("inFlight", 0)) for each in responses)
+        if not in_flight:
+            return
+        if anyio.current_time() >= deadline:
+            log.warning("gRPC consumers may get messages again", extra={"group": group, "unacknowledged": in_flight})
+            return
+        await anyio.sleep(POLL_S)
 
 
 async def _give_up(session: Session, group: str, *, preview: bool) -> list[str]:
