@@ -1,9 +1,13 @@
 """Removing a drained replica group through which a gRPC consumer has received another group's message."""
 
+from functools import partial
+from unittest.mock import patch
+
 import pytest
 import trio
 
 from broker.consuming.relayed import PAUSE_S
+from namesrv.config import NamesrvConfig
 from tests.spec.deployment import Deployment, Setup
 from tests.spec.grpc_calls import GrpcCaller
 from trimq.admin.placement import DELIVERIES_S, Placement
@@ -11,6 +15,7 @@ from trimq.errors import BrokerError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.sim import run_simulation
+from trimq.sim.cluster import CLIENT_IP
 
 GROUP = pb.Resource(name="billing")
 
@@ -38,7 +43,8 @@ def with_relayed_message(scenario):
                     lambda: channel.call("AckMessage", ack),
                 )
 
-    run_simulation(main, seed=1, settings=setup.settings(groups=2))
+    with patch("trimq.sim.cluster.NamesrvConfig", partial(NamesrvConfig, admin_allow_from=CLIENT_IP)):
+        run_simulation(main, seed=1, settings=setup.settings(groups=2))
 
 
 def test_a_removal_waits_for_a_slow_handler_and_delivers_no_more():
