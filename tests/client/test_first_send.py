@@ -89,6 +89,9 @@ def test_an_atomic_send_warns_once_of_a_key_that_it_takes_from_its_replica_group
 def test_an_oversized_tag_filter_is_refused_before_it_reaches_a_heartbeat():
     @in_cluster()
     async def scenario(cluster, mq):
+        with pytest.raises(BadRequest, match="at most 64,512 bytes"):
+            async with mq.pop("orders", group="g", filter=Tag("付" * 22_000)):
+                pass
         with pytest.raises(BadRequest, match="at most 32,768 characters"):
             async with mq.subscribe("t", group="g", filter=Tag("x" * 40_000)):
                 pass

@@ -116,7 +116,7 @@ EXPECTED: dict[str, Sequence[str]] = {
         size(heartbeat.FILTER_TEXT_MAX),
     ),
     "names in a heartbeat": (f"{heartbeat.NAME_MAX} ", f"{heartbeat.CLIENT_ID_MAX:,}"),
-    "tag filter": (f"{tags.EXPRESSION_MAX:,}", size(heartbeat.TAG_TEXT_MAX)),
+    "tag filter": (f"{tags.EXPRESSION_MAX:,}", size(tags.EXPRESSION_BYTES_MAX), size(heartbeat.TAG_TEXT_MAX)),
     "topics of one consumer in one group": (f"{clients.SUBSCRIPTIONS_MAX:,}",),
     "lite topics in one change of subscriptions": (f"{NAMES_MAX:,}",),
     "lite subscriptions of one connection or gRPC client": (f"{PER_CONNECTION_MAX:,}",),

@@ -25,7 +25,7 @@ from trimq.message.allocation import AllocationStrategy, Averagely
 from trimq.message.compression import compress
 from trimq.message.names import check_group, check_pattern, check_topic
 from trimq.message.retry import DefaultLimit
-from trimq.message.tags import EXPRESSION_MAX
+from trimq.message.tags import EXPRESSION_BYTES_MAX, EXPRESSION_MAX
 
 __all__ = [
     "DEFAULT_ATTEMPTS",
@@ -177,10 +177,8 @@ class ConsumerOptions:
             (check_pattern if "*" in topic else check_topic)(topic)
             if not isinstance(wanted, Tag | Sql):
                 raise BadRequest(f"filter={wanted!r}", advice='pass trimq.Tag("paid") or trimq.Sql("n > 1")')
-            if isinstance(wanted, Tag) and len(wanted.expression) > EXPRESSION_MAX:  # it would spoil every heartbeat
-                raise BadRequest(
-                    f"a tag filter has at most {EXPRESSION_MAX:,} characters, got {len(wanted.expression):,}"
-                )
+            if isinstance(wanted, Tag):
+                _check_length(wanted.expression)
         if isinstance(self.start, str):
             raise BadRequest(f"start={self.start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST or a datetime")
         if isinstance(self.ordered, str) and cast(str, self.ordered) not in ("", "key"):  # released versions accept it
@@ -385,3 +383,11 @@ def takes(
         return call
 
     return decorate
+
+
+def _check_length(tags: str) -> None:
+    """Raise `BadRequest` for a tag filter that would spoil every heartbeat, or every read."""
+    if len(tags) > EXPRESSION_MAX:
+        raise BadRequest(f"a tag filter has at most {EXPRESSION_MAX:,} characters, got {len(tags):,}")
+    if (size := len(tags.encode(errors="replace"))) > EXPRESSION_BYTES_MAX:
+        raise BadRequest(f"a tag filter has at most {EXPRESSION_BYTES_MAX:,} bytes in UTF-8, got {size:,}")

@@ -13,6 +13,7 @@ from functools import lru_cache
 
 __all__ = [
     "ALL",
+    "EXPRESSION_BYTES_MAX",
     "EXPRESSION_MAX",
     "FilterError",
     "TagFilter",
@@ -23,6 +24,8 @@ __all__ = [
     "tags_in",
 ]
 
+EXPRESSION_BYTES_MAX = 63 << 10
+"""A filter travels in a request's header of 64 KiB, beside its other fields."""
 EXPRESSION_MAX = 32_768
 """The maximum length of a tag expression, in characters."""
 
