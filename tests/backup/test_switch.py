@@ -54,6 +54,15 @@ def test_accounts_are_copied_once(secured: str, new: str, tmp_path: Path) -> Non
     assert [name for name, *_ in trio.run(accounts, new)] == ["app", "root"]
 
 
+def test_a_rebuilt_destination_gets_the_accounts_again(secured: str, tmp_path: Path) -> None:
+    for _ in range(2):
+        with BrokerThread(None, CONFIG, port=free_port(), broker_port=free_port()) as new:
+            done = run(
+                "mirror", tmp_path / "m", "--from", secured, "-n", new.namesrv, "--until-quiet", "1", "--accounts"
+            )
+            assert "3 accounts copied" in done.stderr
+
+
 def test_a_retry_topic_that_appears_after_the_switch_is_appended(
     old: str, new: str, fresh: Callable[[str], str], tmp_path: Path
 ) -> None:

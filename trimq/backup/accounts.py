@@ -10,6 +10,7 @@ import msgspec
 
 import trimq
 from trimq.admin.accounts import acl_of, put_account, users_at
+from trimq.admin.catalog import catalog_at
 from trimq.admin.replica_groups import is_trimq
 from trimq.backup.catalog import read_accounts
 from trimq.backup.cluster import replica_groups
@@ -17,7 +18,7 @@ from trimq.backup.tracks import load_tracks, write_tracks
 from trimq.errors import BadRequest, BrokerError
 from trimq.wire.body.account import AclInfo, UserInfo
 from trimq.wire.body.base import convert_body
-from trimq.wire.body.catalog import AccountRecord
+from trimq.wire.body.catalog import ACCOUNT, AccountRecord
 
 __all__ = ["CopiedAccounts", "copy_accounts", "mirror_accounts"]
 
@@ -59,7 +60,7 @@ async def _copy(source: trimq.Client, target: trimq.Client, seen: dict[str, set[
     created: set[str] = set()
     refused: dict[str, str] = {}
     groups = [group.name for group in await replica_groups(target)]
-    deleted = {name for group in groups if group in seen for name in seen[group] - await _names(target, group)}
+    deleted = {name for group in groups if group in seen for name in await _deleted(target, group, seen[group])}
     deleted &= accounts.keys()
     for group in groups:
         present = await _names(target, group)
@@ -78,6 +79,15 @@ async def _copy(source: trimq.Client, target: trimq.Client, seen: dict[str, set[
             advice="change them at the source or create them at the destination, then run the command again",
         )
     return CopiedAccounts(sorted(created), sorted(accounts.keys() - created - deleted), sorted(deleted))
+
+
+async def _deleted(mq: trimq.Client, group: str, seen: set[str]) -> set[str]:
+    """Return which of these accounts a broker has deleted. A new cluster with the same broker name only lacks them."""
+    catalog = await catalog_at(mq.admin.session, group)
+    if catalog is not None:
+        return seen & {entry.name for entry in catalog if entry.kind == ACCOUNT and entry.value is None}
+    present = await _names(mq, group)
+    return seen - present if present else set()
 
 
 async def _names(mq: trimq.Client, group: str) -> set[str]:
