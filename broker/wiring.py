@@ -188,7 +188,8 @@ class Wiring:
         config, state, store, admission = self.config, self.state, self.store, self.admission
         self._components: list[hooks.Component] = []
         self.clock, self.counters, self.clients = self.env.clock, Counters(), ClientTable()
-        self.relayed = RelayedDeliveries()
+        self.renewal = Renewal(self.clients)
+        self.relayed = RelayedDeliveries(self.renewal.in_flight)
         self.pools = WorkerPools.of(config.pool_queue)
         self.extensions = Extensions(config, self.counters)
         self.access = access = Access(
@@ -780,7 +781,6 @@ class Wiring:
         self.queues.on_changed += hooks.on_queues_changed.methods(components)
         store.waiting += hooks.retains_log.methods(components)
         on_close = hooks.on_connection_closed.methods(components)
-        renewal = Renewal(self.clients)
         open_calls(
             grpc,
             self.config,
@@ -793,7 +793,7 @@ class Wiring:
             self.queues,
             dispatcher.serve,
             pop_waits,
-            renewal,
+            self.renewal,
             self.relayed,
             self.address,
             on_close,
@@ -802,7 +802,7 @@ class Wiring:
             partial(scan_ahead, store, self.access),
             *hooks.background_task.methods(components),
             grpc.run,
-            partial(renewal.run, grpc),
+            partial(self.renewal.run, grpc),
         ]
         return Wired(dispatcher, parts, services, hooks.before_serving.methods(components), on_close)
 

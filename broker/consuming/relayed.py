@@ -6,7 +6,7 @@ messages that it does not store. So the removal first pauses deliveries, and wai
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
@@ -21,7 +21,9 @@ PAUSE_S: Final = 10.0
 class RelayedDeliveries:
     """The deliveries in flight. One that is settled through another replica counts until its invisible time ends."""
 
-    def __init__(self) -> None:
+    def __init__(self, count_renewed: Callable[[], int]) -> None:
+        self._count_renewed = count_renewed
+        """Counts the deliveries to push consumers, which lease renewal tracks. Only the others are added here."""
         self._until: dict[tuple[str, str], float] = {}
         """The end of the invisible time, by consumer group and message id."""
         self._prune_above = 0
@@ -35,7 +37,7 @@ class RelayedDeliveries:
         """Pause deliveries, and return the number that are in flight."""
         self._paused_until = trio.current_time() + PAUSE_S
         self._prune()
-        return len(self._until)
+        return len(self._until) + self._count_renewed()
 
     def add(self, group: str, ids: Iterable[str], invisible_ms: int) -> None:
         until = trio.current_time() + invisible_ms / 1000

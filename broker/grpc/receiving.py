@@ -214,11 +214,11 @@ class Receiving:
             releases, exchange.undelivered = exchange.undelivered, ()
             yield releases
             return self.nothing()
-        if owner != self._config.broker_name or topic in self._state.topics.logical:
-            ids = [each.message.system_properties.message_id for each in delivered]
-            self._relayed.add(group, ids, invisible_ms)
         if not requested:
             self._renewal.took(exchange.client, group, found)
+        elif owner != self._config.broker_name or topic in self._state.topics.logical:
+            ids = [each.message.system_properties.message_id for each in delivered]
+            self._relayed.add(group, ids, invisible_ms)
         return self._describe(OK, delivered)
 
     def _bury_oversized(

@@ -91,6 +91,11 @@ class Renewal:
         except ProtocolError as error:
             raise Refusal(Code.INVALID_RECEIPT_HANDLE, str(error)) from None
 
+    def in_flight(self) -> int:
+        """Return the number of messages that connected push consumers have yet to settle."""
+        now = trio.current_time()
+        return sum(lease.until > now and not lease.client.left for lease in self._leases.values())
+
     def failures(self, group: str, receipt: str) -> int | None:
         """Return the number of earlier failed deliveries, or None if no push consumer holds the message."""
         lease = self._leases.get((group, receipt))

@@ -10,6 +10,7 @@ from broker.consuming.relayed import PAUSE_S
 from namesrv.config import NamesrvConfig
 from tests.spec.deployment import Deployment, Setup
 from tests.spec.grpc_calls import GrpcCaller
+from trimq.admin.consumers import put_group
 from trimq.admin.placement import DELIVERIES_S, Placement
 from trimq.errors import BrokerError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -20,7 +21,7 @@ from trimq.sim.cluster import CLIENT_IP
 GROUP = pb.Resource(name="billing")
 
 
-def with_relayed_message(scenario):
+def with_relayed_message(scenario, *, push=False):
     """Run `scenario(remove, receive, ack)` while the consumer has one message."""
     setup = Setup(nodes=3, accounts=True)
 
@@ -32,6 +33,10 @@ def with_relayed_message(scenario):
             (queue,) = [each for each in await caller.route("orders", pb.READ) if each.broker.name == "broker-b"]
             poll = pb.ReceiveMessageRequest(group=GROUP, message_queue=queue, batch_size=1)
             poll.invisible_duration.seconds, poll.long_polling_timeout.seconds = 600, 1
+            if push:  # only that of an ordered group names a queue, here from a stale assignment
+                for name in sim.groups:
+                    await put_group(mq.admin.session, name, {"groupName": "billing", "consumeMessageOrderly": True})
+                poll.auto_renew, poll.message_queue.id = True, 0
             await mq.send("orders", b"1")
             async with caller.channel(queue) as channel:
                 system = (await channel.call("ReceiveMessage", poll))[1].message.system_properties
@@ -47,7 +52,8 @@ def with_relayed_message(scenario):
         run_simulation(main, seed=1, settings=setup.settings(groups=2))
 
 
-def test_a_removal_waits_for_a_slow_handler_and_delivers_no_more():
+@pytest.mark.parametrize("push", [False, True])
+def test_a_removal_waits_for_a_slow_handler_and_delivers_no_more(push):
     async def scenario(remove, receive, ack):
         with trio.fail_after(DELIVERIES_S):
             async with trio.open_nursery() as nursery:
@@ -57,7 +63,7 @@ def test_a_removal_waits_for_a_slow_handler_and_delivers_no_more():
                     await receive()
                 await ack()
 
-    with_relayed_message(scenario)
+    with_relayed_message(scenario, push=push)
 
 
 def test_a_removal_warns_of_a_consumer_that_it_stops_waiting_for(caplog):
