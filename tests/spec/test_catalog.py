@@ -445,3 +445,9 @@ def test_a_topic_has_one_kind_while_a_replica_group_is_drained():
         assert not a.state.topics.get(b"chats")
 
     in_cluster(scenario)()
+
+
+@in_cluster
+async def test_a_new_replica_groups_host_without_a_port_is_not_taken_for_a_group_that_is_down(cluster, mq, a, b):
+    with pytest.raises(BadRequest, match="has no port"):
+        await mq.admin.create_replica_group("broker-c", [a.ip])

@@ -328,7 +328,10 @@ class BrokerAdmin(AdminBase):
 
         Repeating the call adds the replicas that an interrupted one did not create.
         """
-        registered = (await self.session.cluster()).brokerAddrTable.get(name)
+        known = (await self.session.cluster()).brokerAddrTable
+        if unclear := [host for host in hosts if ":" not in host and host not in known]:
+            raise BadRequest(f"{unclear[0]} has no port", advice="give each broker's client address as HOST:PORT")
+        registered = known.get(name)
         if registered is not None and not await _lacks_replicas(self.session, registered, hosts):
             problem = f"replica group {name} already exists: use add-replica to add replicas to it"
             with suppress(TrimqError):
