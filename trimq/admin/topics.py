@@ -7,7 +7,8 @@ from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 
 import anyio
 from msgspec.structs import replace
@@ -112,7 +113,7 @@ class TopicSettings:
 
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
-    """A topic's configuration. If it differs between replica groups, the properties use the first one's."""
+    """A topic's configuration. If it differs between replica groups, most properties use the first one's."""
 
     name: str
     kind: str
@@ -127,7 +128,8 @@ class TopicInfo:
 
     @property
     def perm(self) -> int:
-        return min(each.perm for each in self.brokers.values())
+        """What at least one replica group allows. A drained one does not make the topic read-only."""
+        return reduce(or_, (each.perm for each in self.brokers.values()))
 
     @property
     def type(self) -> str:

@@ -406,7 +406,8 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
         if limited:  # an older source may have stored them without enforcing them
             log.warning("%s gets the original's limits, which delete messages: %s", config.topicName, ", ".join(limits))
         if not config.perm & PERM_WRITE and not is_derived(config.topicName):
-            log.warning("%s is read-only, like the original", config.topicName)
+            where = "" if name == LOGICAL_GROUP else f" in {name}"
+            log.warning("%s is read-only%s, like the original", config.topicName, where)
         if config != _while_copying(original) or limited:
             for group, own in (await _by_group(mq, config) if name == LOGICAL_GROUP else {name: config}).items():
                 await _put_topic(mq.admin.session, group, own, config.perm, limited=limited)

@@ -116,7 +116,7 @@ class TopicPages:
         await self._admin.update_topic(
             info.name,
             queues=None if queues == _queues_each(info) else queues,
-            perm=integer(arguments, "perm", 0, 7, default=info.perm),
+            perm=integer(arguments, "perm", 0, 7) if arguments.get("perm") else None,
             attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
         )
         return {"name": info.name}
