@@ -8,6 +8,7 @@ class's docstring to the method's. To add an option, add a field here and descri
 from __future__ import annotations
 
 import inspect
+import json
 import os
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -389,5 +390,5 @@ def _check_length(tags: str) -> None:
     """Raise `BadRequest` for a tag filter that would spoil every heartbeat, or every read."""
     if len(tags) > EXPRESSION_MAX:
         raise BadRequest(f"a tag filter has at most {EXPRESSION_MAX:,} characters, got {len(tags):,}")
-    if (size := len(tags.encode(errors="replace"))) > EXPRESSION_BYTES_MAX:
-        raise BadRequest(f"a tag filter has at most {EXPRESSION_BYTES_MAX:,} bytes in UTF-8, got {size:,}")
+    if (size := len(json.dumps(tags, ensure_ascii=False).encode(errors="replace"))) > EXPRESSION_BYTES_MAX:
+        raise BadRequest(f"a tag filter has at most {EXPRESSION_BYTES_MAX:,} bytes as JSON, got {size:,}")
