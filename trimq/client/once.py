@@ -26,7 +26,7 @@ from trimq.wire.body.once import KEY_MAX, Placement, StoredOnce
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.send import OnceHeader
-from trimq.wire.reasons import Reason, reason_of
+from trimq.wire.reasons import Reason, reason_of, rejects_message
 
 __all__ = ["OnceSender", "check_key", "idempotency_key_of"]
 
@@ -195,7 +195,7 @@ def _error_of(response: Command, group: str, message: Message) -> TrimqError:
     match response.code:
         case ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             return BadRequest(f"{group} does not support idempotency keys", advice="upgrade it to trimq 0.4")
-        case ResponseCode.MESSAGE_ILLEGAL | ResponseCode.INVALID_PARAMETER:
+        case _ if rejects_message(response):
             return BadRequest(f"the broker rejected the message: {response.remark}", reason=reason_of(response))
         case ResponseCode.NO_PERMISSION | ResponseCode.TOPIC_NOT_EXIST | ResponseCode.NOT_LEADER_FOR_QUEUE:
             return refusal(response, group)

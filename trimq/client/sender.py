@@ -46,7 +46,7 @@ from trimq.remoting.client import Reply
 from trimq.wire.body.atomic import decode_places
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.reasons import Reason, broker_error, reason_of
+from trimq.wire.reasons import Reason, broker_error, reason_of, rejects_message
 
 __all__ = ["Sender", "State"]
 
@@ -76,16 +76,6 @@ QUEUED_BYTES_MAX = 4 * 1024 * 1024
 
 ERROR_ATTEMPTS_MAX = 3
 """The number of transmissions after which a generic SYSTEM_ERROR is final. Java's client also tries three times."""
-
-_PERMANENT_REJECTIONS = frozenset(
-    {
-        ResponseCode.MESSAGE_ILLEGAL,
-        ResponseCode.INVALID_PARAMETER,
-        ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-        ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
-    }
-)
-"""Permanent rejections: nothing was stored, and no leader would store it."""
 
 _STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.TOPIC_IS_LOGICAL)
 """The reasons of the permanent rejections that a new route may avoid."""
@@ -435,7 +425,7 @@ class Sender:
             self._reject(link, request, broker_error(response, link.addr))
         elif code == ResponseCode.NOT_LEADER_FOR_QUEUE:
             self._moved(link, request, response)
-        elif code in _PERMANENT_REJECTIONS or reason_of(response) == Reason.TIMERS_DISABLED:
+        elif rejects_message(response) or code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             if code == ResponseCode.INVALID_PARAMETER and self._replace_queue(link, request):
                 return
             text = f"the broker rejected the message: {response.remark or response.code}"

@@ -29,7 +29,7 @@ from trimq.outbox.database import Postgres, Sqlite, database_at
 from trimq.outbox.tables import COMPRESS_OVER, create_for_relay, pending
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.reasons import Reason, reason_of
+from trimq.wire.reasons import Reason, reason_of, rejects_message
 
 if TYPE_CHECKING:
     from trimq.client.client import Client
@@ -49,15 +49,7 @@ RETRY_S: Final = 1.0
 REDIRECTS_MAX: Final = 6
 """The number of redirects that a batch for a logical queue follows before it waits for `RETRY_S`."""
 _SEQUENCE_CONFLICT: Final = frozenset({ResponseCode.STALE_SEQUENCE, ResponseCode.OUT_OF_SEQUENCE})
-_REFUSED: Final = frozenset(
-    {
-        ResponseCode.MESSAGE_ILLEGAL,
-        ResponseCode.NO_PERMISSION,
-        ResponseCode.TOPIC_NOT_EXIST,
-        ResponseCode.INVALID_PARAMETER,
-        ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-    }
-)
+_REFUSED_HERE: Final = frozenset({ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST})
 _TEMPORARY: Final = frozenset({Reason.READ_ONLY, Reason.NO_SUCH_QUEUE, Reason.OVER_QUOTA, Reason.LOGIN_FAILED})
 """The refusals that are about the topic's or the account's present state. Their rows wait, as for a missing topic."""
 
@@ -368,7 +360,7 @@ class Relay:
                 await self._observer.stored(batch.queue.topic, group, int(response.ext.get("queueOffset", 0)))
             await self._with_db(batches.settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
-        elif response.code in _REFUSED:
+        elif rejects_message(response) or response.code in _REFUSED_HERE:
             # An attempt whose response was lost may have been stored. The next offer finds that out.
             self._confirmed.pop(stream, None)
             await self._with_db(batches.refused, batch, await self._final_error(batch, response, group))

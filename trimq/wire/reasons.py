@@ -13,7 +13,7 @@ from trimq.errors import BrokerError
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["FRAGMENTS", "Reason", "broker_error", "reason_ext", "reason_of"]
+__all__ = ["FRAGMENTS", "Reason", "broker_error", "reason_ext", "reason_of", "rejects_message"]
 
 _FIELD: Final = "reason"
 
@@ -97,6 +97,12 @@ def reason_of(response: Command) -> str:
         if response.code == code and fragment in response.remark:
             return reason
     return ""
+
+
+def rejects_message(response: Command) -> bool:
+    """Return whether a send was refused for its content, so that repeating it unchanged cannot store it."""
+    codes = ResponseCode.MESSAGE_ILLEGAL, ResponseCode.INVALID_PARAMETER, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
+    return response.code in codes or reason_of(response) == Reason.TIMERS_DISABLED
 
 
 def broker_error(response: Command, address: str = "") -> BrokerError:
