@@ -187,11 +187,11 @@ class Transaction:
     async def _find_group(self, half: Receipt) -> str:
         """Return the replica group that takes a half message's outcome. Raises `NoRoute`."""
         routes = self._instance.routes
-        group = await routes.find_owner(half.queue)
-        if group == LOGICAL_GROUP:  # it was sent by the route of an earlier, logical topic with this name
+        if half.queue.group == LOGICAL_GROUP and half.offset_id:  # the queue may have moved to a group that is down
             host, _ = parse_offset_message_id(half.offset_id)
-            group = routes.group_at(host_text(host)) or group
-        return group
+            if group := routes.group_at(host_text(host)):
+                return group
+        return await routes.find_owner(half.queue)
 
     async def __aenter__(self) -> Self:
         self._running[self.id] += 1
