@@ -81,6 +81,7 @@ FRAGMENTS: Final = (
     (Reason.NOT_READABLE, ResponseCode.NO_PERMISSION, "is not readable (perm"),
     (Reason.WRITE_ONLY, ResponseCode.NO_PERMISSION, "is write-only"),
     (Reason.READ_ONLY, ResponseCode.NO_PERMISSION, "is read-only"),
+    (Reason.TIMERS_DISABLED, ResponseCode.SYSTEM_ERROR, "timerWheelEnable"),
     (Reason.ALREADY_ENDED, ResponseCode.SYSTEM_ERROR, "the transaction was already"),
     (Reason.MESSAGE_GONE, ResponseCode.SYSTEM_ERROR, "it expired or belongs to another replica group"),
     (Reason.NO_CONSUMER_ONLINE, ResponseCode.SYSTEM_ERROR, "No Any Consumer online"),
