@@ -7,8 +7,7 @@ from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial, reduce
-from operator import or_
+from functools import partial
 
 import anyio
 from msgspec.structs import replace
@@ -128,8 +127,9 @@ class TopicInfo:
 
     @property
     def perm(self) -> int:
-        """What at least one replica group allows. A drained one does not make the topic read-only."""
-        return reduce(or_, (each.perm for each in self.brokers.values()))
+        """The lowest permission, but writable if any replica group accepts sends, as the others do during a drain."""
+        perms = [each.perm for each in self.brokers.values()]
+        return min(perms) | max(perm & PERM_WRITE for perm in perms)
 
     @property
     def type(self) -> str:

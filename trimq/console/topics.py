@@ -110,13 +110,14 @@ class TopicPages:
         return {"name": name}
 
     async def update_topic(self, arguments: Arguments) -> Row:
-        """Apply only the changed settings, so that each replica group keeps its queue count unless that is edited."""
+        """Apply only the changed settings, so that each replica group keeps its own queue count and permission."""
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
         queues = integer(arguments, "queues", 0, 65_535, default=_queues_each(info))
+        perm = integer(arguments, "perm", 0, 7, default=info.perm)
         await self._admin.update_topic(
             info.name,
             queues=None if queues == _queues_each(info) else queues,
-            perm=integer(arguments, "perm", 0, 7) if arguments.get("perm") else None,
+            perm=None if perm == info.perm else perm,
             attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
         )
         return {"name": info.name}
