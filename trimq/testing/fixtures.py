@@ -45,8 +45,8 @@ def _option(request: pytest.FixtureRequest, name: str, default: Any) -> Any:
     given = {key: value for marker in reversed(markers) for key, value in marker.kwargs.items()}
     if any(marker.args for marker in markers) or given.keys() - {"disk", "broker", "raises"}:
         raise pytest.UsageError("@pytest.mark.trimq accepts only disk=, broker= and raises=")
-    if sum(name in marker.kwargs for marker in markers) > 1:
-        request.node.warn(pytest.PytestWarning(f"several trimq markers have {name}=, and only the innermost applies"))
+    if any(marker.kwargs[name] != given[name] for marker in markers if name in marker.kwargs):
+        request.node.warn(pytest.PytestWarning(f"conflicting trimq markers: only {name}={given[name]!r} applies"))
     return given.get(name, default)
 
 
