@@ -7,7 +7,8 @@ from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 
 import anyio
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic
-from trimq.message.permissions import PERM_READ, PERM_WRITE
+from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body import catalog
 from trimq.wire.body.base import decode_body
@@ -127,9 +128,13 @@ class TopicInfo:
 
     @property
     def perm(self) -> int:
-        """The lowest permission, but writable if any replica group accepts sends, as the others do during a drain."""
-        perms = [each.perm for each in self.brokers.values()]
-        return min(perms) | max(perm & PERM_WRITE for perm in perms)
+        """What at least one replica group allows. A drained one does not make the topic read-only."""
+        return reduce(or_, (each.perm for each in self.brokers.values()))
+
+    @property
+    def perm_varies(self) -> bool:
+        """Whether the permission differs between replica groups."""
+        return len({each.perm & PERM_READ_WRITE for each in self.brokers.values()}) > 1
 
     @property
     def type(self) -> str:

@@ -41,6 +41,7 @@ class TopicPages:
                 "name": name,
                 "queues": info.queues,
                 "perm": info.perm,
+                "permVaries": info.perm_varies,
                 "retention": _retention(info),
                 "messages": now.totals[name].messages if name in now.totals else 0,
                 "lag": now.lag["topic", name],
@@ -86,7 +87,12 @@ class TopicPages:
             "queues": [
                 {"queue": queue_text(it.queue), "first": it.first, "end": it.end, "last": it.last_ms} for it in queues
             ],
-            "settings": {"write": _queues_each(info), "perm": info.perm, "type": info.type},
+            "settings": {
+                "write": _queues_each(info),
+                "perm": info.perm,
+                "permVaries": info.perm_varies,
+                "type": info.type,
+            },
             "retention": _retention(info),
             "bytes": (await self._sizes([name])).get(name),
             "kept": kept and 1000 * kept,
@@ -102,6 +108,8 @@ class TopicPages:
         """
         name = needed(arguments, "name")
         if arguments.get("replace") and await self._admin.topic_queues(name):
+            if arguments.get("perm") == str((await self._admin.topic_info(name)).perm):
+                arguments = {**arguments, "perm": ""}  # importing an export must not reopen a drained replica group
             return await self.update_topic(arguments)
         queues, perm = integer(arguments, "queues", 1, 65_535, default=8), integer(arguments, "perm", 0, 7, default=6)
         pairs = (each.partition("=") for each in arguments.get("attributes", "").split(",") if each)
@@ -113,11 +121,10 @@ class TopicPages:
         """Apply only the changed settings, so that each replica group keeps its own queue count and permission."""
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
         queues = integer(arguments, "queues", 0, 65_535, default=_queues_each(info))
-        perm = integer(arguments, "perm", 0, 7, default=info.perm)
         await self._admin.update_topic(
             info.name,
             queues=None if queues == _queues_each(info) else queues,
-            perm=None if perm == info.perm else perm,
+            perm=integer(arguments, "perm", 0, 7) if arguments.get("perm") else None,
             attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
         )
         return {"name": info.name}

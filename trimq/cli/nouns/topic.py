@@ -119,6 +119,8 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
     print_fields(
         {
             **summary,
+            "permission": summary["permission"]
+            + (" (less in some replica groups)" if details.info.perm_varies else ""),
             "retention": _retention(details.info),
             "brokers": " ".join(summary["brokers"]),
             "messages": f"{details.messages:,}",

@@ -11,7 +11,8 @@ import { table } from './table.js';
 import { count, number, size, span, t } from './words.js';
 
 const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY', 'LITE'];
-const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
+const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed'), '': t('varies by replica group') })[perm];
+const permOf = (topic) => (topic.permVaries ? '' : topic.perm ?? 6);
 
 function edit(name = '', was = {}) {
   openDialog({
@@ -21,7 +22,7 @@ function edit(name = '', was = {}) {
       name ? null : field(t('Name'), input('name', { required: true, pattern: NAME_PATTERN, maxlength: 127 }), t('Letters, digits, - and _')),
       h('div.pair', {},
         field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, value: was.write ?? 8 }), t('Limits how many consumers of a group can pull in parallel.')),
-        field(t('Permission'), select('perm', [6, 4, 2, ...(was.perm === 0 ? [0] : [])].map((each) => [each, permission(each)]), was.perm ?? 6))),
+        field(t('Permission'), select('perm', [6, 4, 2, ...(permOf(was) ? [] : [permOf(was)])].map((each) => [each, permission(each)]), permOf(was)))),
       field(t('Message type'), select('type', [['', t('any')], ...[...new Set([...TYPES, was.type || 'NORMAL'])].map((each) => [each])], was.type ?? ''), t('RocketMQ 5 accepts only messages of this type.')),
     ],
     run: async (form) => {
@@ -84,7 +85,7 @@ function list(data, at) {
     filter(t('Filter by name'), at, { name: 'system', label: t('Show system topics') }),
     rows.length
       ? table(t('Topics'), [
-          [t('Topic'), (each) => [topicLink(each.name), ' ', each.perm === 6 ? null : chip('warn', permission(each.perm))], { class: 'name', by: 'name' }],
+          [t('Topic'), (each) => [topicLink(each.name), ' ', permOf(each) === 6 ? null : chip('warn', permission(permOf(each)))], { class: 'name', by: 'name' }],
           [t('Messages'), (each) => atLeast(each.messages), { right: true, by: 'messages', total: atLeast(totals.messages) }],
           [t('Size'), bytes, { right: true, wide: 1 }],
           [t('Produced/s'), (each) => perSecond(each.produced), { right: true, by: 'produced', total: perSecond(totals.produced) }],
@@ -117,7 +118,7 @@ function one(data, at, { history }) {
       [t('Size'), bytes(data)],
       [t('Last message'), ago(largest(queues, (each) => each.last))],
       [t('Retention'), retentionText(data.retention, data.kept ? span(data.kept) : t('default'))],
-      [t('Permission'), permission(was.perm)],
+      [t('Permission'), permission(permOf(was))],
       was.type && [t('Message type'), was.type],
       data.schedules > 0 && [t('Schedules'), link(address('waiting', 'schedules', { topic: name }), number(data.schedules))]),
     charts(at, history, { ...data, lag }),
