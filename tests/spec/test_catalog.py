@@ -18,6 +18,7 @@ from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
 from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
+from trimq.admin.placement import Drain
 from trimq.admin.session import ChangeFailed
 from trimq.backup.accounts import copy_accounts
 from trimq.cli.nouns import topic as topic_commands
@@ -451,3 +452,12 @@ def test_a_topic_has_one_kind_while_a_replica_group_is_drained():
 async def test_a_new_replica_groups_host_without_a_port_is_not_taken_for_a_group_that_is_down(cluster, mq, a, b):
     with pytest.raises(BadRequest, match="has no port"):
         await mq.admin.create_replica_group("broker-c", [a.ip])
+
+
+@in_cluster
+async def test_a_drain_does_not_succeed_if_a_topic_was_reopened_meanwhile(cluster, mq, a, b):
+    await mq.admin.create_topic("orders", queues=1)
+    drain = await Drain.of(mq.admin.session, "broker-b")
+    await drain.close(preview=False)
+    await mq.admin.update_topic("orders", perm=6)
+    assert await drain.finish(36) == ["repeat the drain for orders: becomes read-only in broker-b"]

@@ -399,6 +399,7 @@ class Drain:
                     left.append(
                         f"producers may have stale routes: waiting until plain topics have been idle for {QUIET_S:g} s"
                     )
+                left = left or await self._reopened()
                 if not left:
                     await self.hand_over()  # consumers may have subscribed in the meantime
                 left = left or await self.left(release=True)
@@ -410,6 +411,11 @@ class Drain:
                 return left
             notify(left)
             await anyio.sleep(POLL_S)
+
+    async def _reopened(self) -> list[str]:
+        """Describe the steps that are needed again, because a topic was created or changed during the wait."""
+        current = await Drain.of(self.session, self.group, self.others)
+        return [f"repeat the drain for {step}" for step in await current.close(preview=True)]
 
     async def _address(self) -> str:
         address = (await _leaders(self.session)).get(self.group)
