@@ -26,6 +26,7 @@ function edit(name = '', was = {}) {
       field(t('Message type'), select('type', [['', t('any')], ...[...new Set([...TYPES, was.type || 'NORMAL'])].map((each) => [each])], was.type ?? ''), t('RocketMQ 5 accepts only messages of this type.')),
     ],
     run: async (form) => {
+      if (name && form.perm === String(permOf(was))) delete form.perm; // a drain may have begun since
       const done = await act(name ? 'update_topic' : 'create_topic', { name, ...form });
       notify(t('{name} was saved.', done));
       go('topics', done.name);
