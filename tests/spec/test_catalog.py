@@ -18,7 +18,7 @@ from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
 from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
-from trimq.admin.placement import Drain
+from trimq.admin.placement import Drain, Placement
 from trimq.admin.session import ChangeFailed
 from trimq.backup.accounts import copy_accounts
 from trimq.cli.nouns import topic as topic_commands
@@ -461,3 +461,14 @@ async def test_a_drain_does_not_succeed_if_a_topic_was_reopened_meanwhile(cluste
     await drain.close(preview=False)
     await mq.admin.update_topic("orders", perm=6)
     assert await drain.finish(36) == ["repeat the drain for orders: becomes read-only in broker-b"]
+
+
+@in_cluster
+async def test_a_drain_waits_for_the_messages_of_a_topic_that_is_newer_than_it(cluster, mq, a, b):
+    drain = await Drain.of(mq.admin.session, "broker-b")
+    await drain.close(preview=False)
+    await (await Placement.of(mq.admin.session, "orders")).change({0: "broker-b"})
+    await mq.send("orders", b"1")
+    await (await Placement.of(mq.admin.session, "orders")).change({0: "broker-a"})
+    (left,) = await drain.finish(0)
+    assert "orders: 1 message of queues now in broker-a" in left

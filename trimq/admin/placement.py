@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import anyio
 
@@ -275,6 +275,7 @@ class Drain:
     logical: Sequence[str]
     plain: Sequence[TopicConfig]
     """The plain topics that producers send to, the template for new topics, and the topic named after the group."""
+    cluster: str = ""
 
     @classmethod
     async def of(cls, session: Session, group: str, to: Sequence[str] = ()) -> Drain:
@@ -289,7 +290,11 @@ class Drain:
         ]
         if not others:
             raise BadRequest(f"no other replica group in {cluster} can take over from {group}", advice="add one first")
-        response = await session.request((await _leaders(session))[group], RequestCode.GET_ALL_TOPIC_CONFIG)
+        return await cls(session, group, others, (), (), cluster)._with_current_topics()
+
+    async def _with_current_topics(self) -> Drain:
+        group, cluster = self.group, self.cluster
+        response = await self.session.request(await self._address(), RequestCode.GET_ALL_TOPIC_CONFIG)
         table = TopicConfigTable.from_json(response.body)
         logical = sorted(table.topicQueueMappingInfoMap or ())
         plain = [
@@ -298,7 +303,7 @@ class Drain:
             if name in (DEFAULT_TOPIC, group)
             or (holds_work(name, cluster, group) and not is_derived(name) and name not in logical)
         ]
-        return cls(session, group, others, logical, plain)
+        return replace(self, logical=logical, plain=plain)
 
     async def close(self, *, preview: bool, handed_over: Callable[[list[str]], None] = lambda _: None) -> list[str]:
         """Redirect new messages to the other replica groups, and return a description of each step.
@@ -389,20 +394,21 @@ class Drain:
         quiet_at = 0.0
         while True:
             try:
-                address = await self._address()
-                names = [each.topicName for each in self.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]
+                address, current = await self._address(), await self._with_current_topics()
+                names = [each.topicName for each in current.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]
                 now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
                 if now != ends:
                     ends, quiet_at = now, anyio.current_time() + QUIET_S
-                left = await self.left()
+                left = await current.left()
                 if anyio.current_time() < quiet_at:
                     left.append(
                         f"producers may have stale routes: waiting until plain topics have been idle for {QUIET_S:g} s"
                     )
-                left = left or await self._reopened()
                 if not left:
+                    if steps := await current.close(preview=True):  # a topic was created or reopened
+                        return [f"repeat the drain for {step}" for step in steps]
                     await self.hand_over()  # consumers may have subscribed in the meantime
-                left = left or await self.left(release=True)
+                left = left or await current.left(release=True)
             except (BrokerError, Disconnected, NoRoute) as error:  # an election must not abort a long wait
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise
@@ -411,11 +417,6 @@ class Drain:
                 return left
             notify(left)
             await anyio.sleep(POLL_S)
-
-    async def _reopened(self) -> list[str]:
-        """Describe the steps that are needed again, because a topic was created or changed during the wait."""
-        current = await Drain.of(self.session, self.group, self.others)
-        return [f"repeat the drain for {step}" for step in await current.close(preview=True)]
 
     async def _address(self) -> str:
         address = (await _leaders(self.session)).get(self.group)
