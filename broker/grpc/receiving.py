@@ -216,7 +216,7 @@ class Receiving:
             return self.nothing()
         if not requested:
             self._renewal.took(exchange.client, group, found)
-        elif owner != self._config.broker_name or topic in self._state.topics.logical:
+        else:
             ids = [each.message.system_properties.message_id for each in delivered]
             self._relayed.add(group, ids, invisible_ms)
         return self._describe(OK, delivered)

@@ -1223,7 +1223,7 @@ class Transaction:
 
     @property
     def receipt(self) -> Receipt | None:
-        """The receipt of the committed message, or None. Only trimq brokers return one, unless its queue has moved."""
+        """The receipt of the committed message, or None. Only trimq brokers return one, and not after a move."""
         return self._inner.receipt
 
     @property

@@ -100,7 +100,7 @@ class Transaction:
         self._half: Receipt | None = None
         self._outcome: Outcome | None = None
         self.receipt: Receipt | None = None
-        """The receipt of the committed message, or None. Only trimq brokers return one, unless its queue has moved.
+        """The receipt of the committed message, or None. Only trimq brokers return one, and not after a move.
         """
 
     @property

@@ -76,7 +76,7 @@ class RemoveGroupHeader(Header, frozen=True, kw_only=True):
     group: str
     preview: bool = False
     pause: bool = False
-    """Pause deliveries to gRPC consumers, and report how many relayed ones are in flight."""
+    """Pause deliveries to gRPC consumers, and report how many are in flight."""
 
 
 class CreateGroupHeader(Header, frozen=True, kw_only=True):
