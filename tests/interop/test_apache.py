@@ -282,6 +282,7 @@ async def assigned(at: At) -> Found:
     """Assign, poll, commit, and read the last half again after a seek."""
     count = 400
     await at.send_all(count)
+    await trio.to_thread.run_sync(at.servers.wait_ready)  # until then, Apache's route lacks broker-b's queues
     async with at.client.pull(at.group) as consumer:
         queues = await consumer.queues(at.topic)
         await consumer.assign(dict.fromkeys(queues, Start.FIRST))
