@@ -71,7 +71,10 @@ def test_a_topic_that_may_not_be_written_keeps_its_queues(namesrv: str, fresh: N
     assert "does not exist on" in row["error"]
 
 
-def test_the_status_of_a_broker_counts_what_was_sent(namesrv: str, fresh: Names) -> None:
+@pytest.mark.trimq(disk=True, broker={"broker_name": "solo"})
+def test_the_status_of_a_broker_counts_what_was_sent(mq, fresh: Names) -> None:
+    namesrv = mq.namesrv  # the shared broker would also count other tests' delayed messages
+
     def stored() -> int:
         (replica,) = reported(namesrv, "brokerStatus", "-b", "solo", "-k", "putMessageTimesTotal")
         assert (replica["broker"], replica["id"]) == ("solo", 0)
