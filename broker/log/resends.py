@@ -106,12 +106,16 @@ class Resend:
         same_connection = suspect.sender is not None and suspect.sender.response.reply is self._reply
         return same_connection and not suspect.silent_ms and not self._receipts
 
+    def is_older(self, suspect: Suspect, record: Record) -> bool:
+        """Return whether this send was made before the latest request for the suspect, on another connection."""
+        (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
+        return born_ms < later_ms and host != later_host and _same_machine(host, later_host)
+
     def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
         """Return whether this is an abandoned attempt that arrives after its own retry."""
         (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
-        same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
         in_order = host == later_host and not self._receipts  # later sends overtake one that waits for receipts
-        if born_ms > later_ms or in_order or not same_machine:
+        if born_ms > later_ms or in_order or not _same_machine(host, later_host):
             return False
         if later_ms - born_ms >= RETRY_AFTER_MIN_MS or self._reply.closed:
             return True
@@ -154,6 +158,10 @@ class Resend:
         if query not in self._receipts:
             self.queries.append(query)
         return self._receipts.get(query, 0)
+
+
+def _same_machine(host: bytes, other: bytes) -> bool:
+    return host[:-_PORT_BYTES] == other[:-_PORT_BYTES]
 
 
 def _crossed(between_ms: int, waited_ms: float) -> bool:

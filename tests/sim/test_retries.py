@@ -162,6 +162,23 @@ def test_an_attempt_that_a_paused_follower_forwards_after_the_retry_is_not_store
     run(scenario)
 
 
+def test_an_attempt_that_arrives_after_its_retry_does_not_swallow_the_next_send() -> None:
+    async def scenario(group: Group) -> None:
+        first, again = await group.connect(group.follower), await group.connect(group.leader)
+        for node in group.sim.nodes:
+            node.disks[group.name].stall("sync", 0.7, times=1)
+        group.sim.net.slow[CLIENT_IP, group.follower.ip] = 0.6
+        await first.start(TOPIC, "M")
+        await trio.sleep(0.01)
+        assert (await again.send(TOPIC, "M")).positions
+        group.sim.net.reset(group.follower.ip, CLIENT_IP)
+        await trio.sleep(0.1)
+        assert (await again.send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 2}
+
+    run(scenario)
+
+
 def test_a_retry_is_stored_once_when_the_response_died_with_the_leader_on_its_way_to_a_follower() -> None:
     async def scenario(group: Group) -> None:
         through, direct = await group.connect(group.follower), await group.connect(group.leader)
