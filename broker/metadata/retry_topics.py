@@ -18,15 +18,20 @@ from typing import NamedTuple
 from broker.metadata.ops import TopicDel, key_of
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
+from trimq.message import properties
 from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, retry_topic
+from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.pop import pop_retry_topic as legacy_name
+from trimq.message.record import Record
 
 __all__ = [
     "RetryOwner",
     "acknowledged_topic",
     "deletions_with_group",
+    "deletions_with_offsets",
     "deletions_with_topic",
     "has_rival",
+    "is_legacy_retry",
     "is_retry",
     "legacy_owners",
     "legacy_subscribers",
@@ -132,6 +137,26 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
         for each in possible_owners(tables, name)
         if each.topic and (_has_offsets(tables, *each) or _has_offsets(tables, each.group, name))
     ]
+
+
+def is_legacy_retry(tables: Tables, record: Record) -> bool:
+    """Return whether a record in `%RETRY%group_topic` is a pop retry, and not a retry of a group `group_topic`.
+
+    A group's own retries name their origin. A legacy retry does so only if the popped message did.
+    """
+    if not properties.get(record.properties, b"RETRY_TOPIC"):
+        return True
+    was_popped = properties.get(record.properties, FIRST_POP_TIME.encode()) is not None
+    return was_popped and tables.groups.offsets_id(named_owner(record.topic.decode()).group) is None
+
+
+def deletions_with_offsets(tables: Tables, group: str) -> list[TopicDel]:
+    """Return the op that deletes a group's own retry topic if it would otherwise pass for another's legacy topic."""
+    name = retry_topic(group)
+    topic = tables.topics.get(name.encode())
+    if topic is None or tables.groups.offsets_id(group) is None or legacy_owners(tables, name):
+        return []
+    return [TopicDel(topic.tid)] if has_rival(tables, name, group) else []
 
 
 def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:

@@ -24,6 +24,7 @@ from tests.spec.steps import (
     Crash,
     CreateParent,
     CreateTopic,
+    DeleteGroup,
     DeleteTopic,
     Drain,
     Failover,
@@ -44,6 +45,7 @@ from tests.spec.steps import (
     SendByOutbox,
     SendDelayed,
     SendInTransaction,
+    SendScheduled,
     SendTombstone,
     ToggleLiteTopic,
     ToggleRight,
@@ -346,4 +348,23 @@ def test_removing_a_replica_group_repeats_no_message_that_it_has_relayed():
         Drain(remove=True),
         nodes=3,
         seed=7770393,
+    )
+
+
+def test_deleting_a_group_gives_its_retries_to_no_other():
+    check(
+        CreateTopic(topic="eu_refunds"),
+        Join(group="billing_orders", source="eu_*"),
+        SendScheduled(topic="eu_refunds", handling="reject"),
+        CreateTopic(),
+        Leave(group="billing_orders"),
+        DeleteGroup(group="billing_orders"),
+        Join(group="screens"),
+        Join(),
+        Join(group="billing_orders", mode="grpc", source="eu_refunds"),
+        Redrive(group="billing_orders"),
+        Wait(),
+        Wait(),
+        Leave(group="billing_orders"),
+        DeleteGroup(group="billing_orders"),
     )

@@ -190,15 +190,11 @@ class StrandedRetries(Component):
         owners = retry_topics.legacy_owners(tables, name) if shared else retry_topics.legacy_subscribers(tables, name)
         if not owners:
             return None if shared else CHECK_S  # a restore sets the offsets after the messages
-        moved = [await self._move(owner, owners, queue, shared=shared) for owner in owners for queue in queues]
+        moved = [await self._move(owner, owners, queue) for owner in owners for queue in queues]
         return BUSY_S if any(moved) else None
 
-    async def _move(self, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue, *, shared: bool) -> bool:
-        """Copy a batch of a subscription's retries and log its offset in the same entry. Return False if none is
-        unread.
-
-        `shared` means that the topic is also the retry topic of a consumer group named `group_topic`.
-        """
+    async def _move(self, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue) -> bool:
+        """Copy a batch of a subscription's retries and log its offset in the same entry. False if none is unread."""
         group = self._admission.view.group(owner.group)
         if group is None or not queue.count_from(start := self._unread(group.gid, queue)):
             return False
@@ -207,7 +203,7 @@ class StrandedRetries(Component):
         copies = [
             PendingCopy(record, partial(self._copy, owner), group.name)
             for record in [record for part in found.parts for record in unpack_records(part)]
-            if not (shared and properties.get(record.properties, b"RETRY_TOPIC"))
+            if retry_topics.is_legacy_retry(self._admission.view.tables, record)
             and (len(owners) == 1 or owner in await self._owners_of(record, owners))
         ]
         view = self._admission.view

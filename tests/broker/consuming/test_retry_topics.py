@@ -258,3 +258,36 @@ async def test_a_push_readers_redrive_needs_neither_the_first_group_nor_its_topi
 @pytest.mark.parametrize(("claimed", "topic"), [(b"%DLQ%g", b"%DLQ%g"), (b"payments", b"own")])
 def test_a_retry_can_claim_only_a_dead_letter_topic_beside_its_origin(claimed, topic):
     assert properties.read_from(b"RETRY_TOPIC\x01own\x02__RETRIED_DLQ\x01%b\x02" % claimed) == topic
+
+
+@pytest.mark.parametrize("before", ["subscribe", "pop"])
+@pytest.mark.parametrize("clean", ["true", "false"])
+@pytest.mark.parametrize("due_s", [1, 20])
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_the_retries_of_a_deleted_group_do_not_pass_for_legacy_retries(sim, before, clean, due_s):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "job")
+        async with consume(mq, "subscribe", "billing") as jobs:
+            assert await bodies(jobs, 2) == ["job"]
+            for way, delay_s in (before, 1), ("subscribe", due_s):
+                async with consume(mq, way, "billing_jobs") as failing, await anext(failing):
+                    raise Retry(after=timedelta(seconds=delay_s))
+            await trio.sleep(5)
+            ext = {"groupName": "billing_jobs", "cleanOffset": clean}
+            await mq.admin.session.request("broker-a", RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
+            assert await bodies(jobs, 40) == []
+
+
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_a_later_subscription_does_not_inherit_the_retries_of_a_deleted_group(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "job")
+        async with consume(mq, "subscribe", "billing_jobs") as failing, await anext(failing):
+            raise Retry(after=timedelta(seconds=1))
+        await trio.sleep(5)
+        ext = {"groupName": "billing_jobs", "cleanOffset": "true"}
+        await mq.admin.session.request("broker-a", RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
+        async with consume(mq, "subscribe", "billing") as jobs:
+            assert await bodies(jobs, 20) == ["job"]
