@@ -174,7 +174,7 @@ class OnceSender:
         if not (owned := [queue for queue in candidates if self._instance.routes.owner(queue) == group]):
             raise BadRequest(
                 f"the queue for topic {message.topic!r} is not in replica group {group}, which the key selects",
-                advice="an atomic send needs all its queues in one replica group",
+                advice="an atomic send needs all its queues in one replica group: put this topic's message first",
             )
         return pick_by_key(owned, message.topic)
 

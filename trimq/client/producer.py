@@ -314,6 +314,7 @@ class Producer:
         A message with an `order_key` goes to the key's queue, and the first key determines the replica group. If a
         later key belongs to another replica group, the send is rejected for a compacted or logical topic. For other
         topics the key selects a queue within the chosen group, and is then ordered only with similar atomic sends.
+        With an `idempotency_key`, the first message determines the replica group, even if it has no order key.
 
         Raises the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """

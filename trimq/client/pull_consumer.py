@@ -81,8 +81,8 @@ class PullConsumer:
         """Return all queues of a topic, sorted, from a fresh name server query.
 
         Raises:
-            NoRoute: if the topic does not exist, or if its route lacks a replica group that has stored a message from
-                this client.
+            NoRoute: if the topic does not exist, or if this client's sends have just created it in a replica group
+                that its route still lacks.
         """
         return (await self._instance.routes.whole(topic)).read_queues
 

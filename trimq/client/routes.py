@@ -600,7 +600,7 @@ class Routes:
         return bool((template and template.unknown) or await self._namesrv.down_with(topic))
 
     async def whole(self, topic: str) -> Route:
-        """Return a fresh route that includes every replica group that has stored a message from this client.
+        """Return a fresh route that includes every replica group in which this client's sends created the topic.
 
         Use this to see all messages of a topic. The replica groups that create it register one by one, each only after
         it has acknowledged a message. Raises `NoRoute`, also if one of them has not registered within 3 s.
