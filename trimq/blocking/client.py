@@ -397,6 +397,7 @@ class Producer:
         A message with an `order_key` goes to the key's queue, and the first key determines the replica group. If a
         later key belongs to another replica group, the send is rejected for a compacted or logical topic. For other
         topics the key selects a queue within the chosen group, and is then ordered only with similar atomic sends.
+        With an `idempotency_key`, the first message determines the replica group, even if it has no order key.
 
         Raises the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
@@ -958,8 +959,8 @@ class PullConsumer:
         """Return all queues of a topic, sorted, from a fresh name server query.
 
         Raises:
-            NoRoute: if the topic does not exist, or if its route lacks a replica group that has stored a message from
-                this client.
+            NoRoute: if the topic does not exist, or if this client's sends have just created it in a replica group
+                that its route still lacks.
         """
         return self._portal.call(partial(self._inner.queues, topic), timeout)
 
