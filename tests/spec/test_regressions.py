@@ -368,3 +368,22 @@ def test_deleting_a_group_gives_its_retries_to_no_other():
         Leave(group="billing_orders"),
         DeleteGroup(group="billing_orders"),
     )
+
+
+def test_setting_a_retention_limit_outlasts_a_transfer_of_leadership():
+    check(
+        Join(source="eu_*"),
+        CreateTopic(topic="eu_refunds", kind="limited", queues=2),
+        Send(topic="eu_refunds", key="k2"),
+        SendBatch(topic="eu_refunds", key="k1"),
+        Send(topic="eu_refunds", key="k2"),
+        Send(topic="eu_refunds"),
+        SendDelayed(topic="eu_refunds"),
+        Send(topic="eu_refunds"),
+        SendInTransaction(topic="eu_refunds"),
+        CreateTopic(topic="eu_orders", kind="compacted", queues=2),
+        Send(topic="eu_orders", key="k1"),
+        CreateTopic(kind="limited"),
+        nodes=3,
+        seed=7810872,
+    )

@@ -613,10 +613,6 @@ class TopicAdmin(AdminBase):
         """
         if required:
             targets = await leaders(self.session, cluster, broker, topic=topic)
-            route = None if broker or self.session.follows_leaders else await self.session.route(topic)
-            for each in route.brokerDatas if route is not None else ():
-                if leader_of(each) is None and cluster in (None, each.cluster):
-                    raise NoRoute(f"{each.brokerName} hosts {topic} but has no leader", advice="wait for an election")
         else:
             targets = await self._selected(cluster, broker, topic)
         with strict() if required else nullcontext():
