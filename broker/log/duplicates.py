@@ -249,8 +249,7 @@ class Duplicates:
                 continue
             overtaken = resend.was_overtaken(suspect, record)
             if overtaken or resend.is_retry_of(suspect, record):
-                place = StoredAt(record.queue_id, record.queue_offset, record.position)
-                found.append((place, overtaken or resend.is_older(suspect, record)))
+                found.append((StoredAt(record.queue_id, record.queue_offset, record.position), overtaken))
         same_queue = (each for each in found if self.located(head, [each[0]])[0][0] == head.queue_id)
         return next(same_queue, found[0] if found else None)
 

@@ -106,16 +106,12 @@ class Resend:
         same_connection = suspect.sender is not None and suspect.sender.response.reply is self._reply
         return same_connection and not suspect.silent_ms and not self._receipts
 
-    def is_older(self, suspect: Suspect, record: Record) -> bool:
-        """Return whether this send was made before the latest request for the suspect, on another connection."""
-        (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
-        return born_ms < later_ms and host != later_host and _same_machine(host, later_host)
-
     def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
         """Return whether this is an abandoned attempt that arrives after its own retry."""
         (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
+        same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
         in_order = host == later_host and not self._receipts  # later sends overtake one that waits for receipts
-        if born_ms > later_ms or in_order or not _same_machine(host, later_host):
+        if born_ms > later_ms or in_order or not same_machine:
             return False
         if later_ms - born_ms >= RETRY_AFTER_MIN_MS or self._reply.closed:
             return True
@@ -139,7 +135,8 @@ class Resend:
             return True  # the response was sent while this send waited for receipts
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
-            if responded_ms is None and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
+            # An older attempt must not replace the request that its client is still waiting for.
+            if responded_ms is None and between_ms >= 0 and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
                 return True
             if _crossed(between_ms, waited_ms):
                 return True
@@ -158,10 +155,6 @@ class Resend:
         if query not in self._receipts:
             self.queries.append(query)
         return self._receipts.get(query, 0)
-
-
-def _same_machine(host: bytes, other: bytes) -> bool:
-    return host[:-_PORT_BYTES] == other[:-_PORT_BYTES]
 
 
 def _crossed(between_ms: int, waited_ms: float) -> bool:
