@@ -32,7 +32,7 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import queue_of, tid_of
-from broker.metadata.retry_topics import deletions_with_offsets, is_retry, owners
+from broker.metadata.retry_topics import is_retry, owners
 from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
@@ -170,8 +170,6 @@ class GroupAdmin(Component):
         name = DeleteGroupHeader.from_ext(request.ext).group_name
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")
         ops = deletion_ops(self._admission.view.tables, name, drop_offsets=clean)
-        if clean:
-            ops += deletions_with_offsets(self._admission.view.tables, name)
         if token := request.ext.get(CLUSTER_WIDE, "")[:TOKEN_MAX]:
             ops.append(shared_groups.tombstone_op(self._admission, name, token, drop_offsets=clean))
         else:

@@ -28,7 +28,6 @@ __all__ = [
     "RetryOwner",
     "acknowledged_topic",
     "deletions_with_group",
-    "deletions_with_offsets",
     "deletions_with_topic",
     "has_rival",
     "is_legacy_retry",
@@ -142,21 +141,15 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
 def is_legacy_retry(tables: Tables, record: Record) -> bool:
     """Return whether a record in `%RETRY%group_topic` is a pop retry, and not a retry of a group `group_topic`.
 
-    A group's own retries name their origin. A legacy retry does so only if the popped message did.
+    A group's own retries name their origin. A legacy retry does so only if the popped message did. It has then failed
+    under pop, in a release that did not record the time of the first failure.
     """
-    if not properties.get(record.properties, b"RETRY_TOPIC"):
+    found = properties.parse(record.properties)
+    if not found.get(properties.RETRY_TOPIC):
         return True
-    was_popped = properties.get(record.properties, FIRST_POP_TIME.encode()) is not None
-    return was_popped and tables.groups.offsets_id(named_owner(record.topic.decode()).group) is None
-
-
-def deletions_with_offsets(tables: Tables, group: str) -> list[TopicDel]:
-    """Return the op that deletes a group's own retry topic if it would otherwise pass for another's legacy topic."""
-    name = retry_topic(group)
-    topic = tables.topics.get(name.encode())
-    if topic is None or tables.groups.offsets_id(group) is None or legacy_owners(tables, name):
-        return []
-    return [TopicDel(topic.tid)] if has_rival(tables, name, group) else []
+    if tables.groups.get(named_owner(record.topic.decode()).group) is not None:
+        return False
+    return record.reconsume_times > 0 and FIRST_POP_TIME in found and properties.FIRST_FAILURE not in found
 
 
 def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:

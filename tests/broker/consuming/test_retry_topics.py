@@ -121,14 +121,14 @@ async def test_after_a_change_from_pop_only_the_retry_comes_again(sim: Simulatio
         assert (await mq.admin.lag("g")).messages == 0
 
 
-async def store_as_before(replica: Replica, user: User, subscriptions: dict[str, str]) -> None:
+async def store_as_before(replica: Replica, user: User, subscriptions: dict[str, str], extra: bytes = b"") -> None:
     """Store an earlier release's state: offsets without subscription records, and retries in one shared topic."""
     admission = replica.admission
     await admission.apply([TopicPut(admission.view.tables.topics.highest + 1, LEGACY, 1, 1)])
     for group, topic in subscriptions.items():
         await create(user, topic, 1)
         await user.send(topic, topic.encode(), props={"UNIQ_KEY": topic})
-        raw = b"UNIQ_KEY\x01%s\x021ST_POP_TIME\x011\x02" % topic.encode()
+        raw = b"UNIQ_KEY\x01%s\x021ST_POP_TIME\x011\x02" % topic.encode() + extra
         retry = PutMessage(LEGACY.encode(), 0, topic.encode(), raw, 0, 0, START_MS, bytes(8), 1, own=True)
         offsets = OffsetsPut([(admission.ensure_group(group).gid, admission.view.topic(topic.encode()).tid, 0, 1)])
         admission.put_batch([retry], ops=[offsets])
@@ -137,11 +137,12 @@ async def store_as_before(replica: Replica, user: User, subscriptions: dict[str,
 
 @pytest.mark.trio
 @pytest.mark.parametrize("count", [1, 2])
-async def test_retries_under_the_legacy_name_reach_their_owners(autojump_clock: MockClock, count: int) -> None:
+@pytest.mark.parametrize("extra", [b"", b"RETRY_TOPIC\x01other\x02"], ids=["plain", "forwarded"])
+async def test_retries_under_the_legacy_name_reach_their_owners(autojump_clock, count, extra):
     subscriptions = dict([("billing", "eu_orders"), ("billing_eu", "orders")][:count])
     world = World()
     async with open_local(world) as (replica, user, _):
-        await store_as_before(replica, user, subscriptions)
+        await store_as_before(replica, user, subscriptions, extra)
     for expected in (1, 0):
         async with open_local(world) as (_, user, _):
             await trio.sleep(1)
@@ -260,34 +261,25 @@ def test_a_retry_can_claim_only_a_dead_letter_topic_beside_its_origin(claimed, t
     assert properties.read_from(b"RETRY_TOPIC\x01own\x02__RETRIED_DLQ\x01%b\x02" % claimed) == topic
 
 
-@pytest.mark.parametrize("before", ["subscribe", "pop"])
+@pytest.mark.parametrize(
+    ("before", "outcome"), [("subscribe", Retry), ("pop", Retry), ("pop", Suspend), ("ordered pop", Retry)]
+)
 @pytest.mark.parametrize("clean", ["true", "false"])
-@pytest.mark.parametrize("due_s", [1, 20])
+@pytest.mark.parametrize("joins_first", [True, False])
 @simulate(seeds=1, settings=CALM(nodes=1))
-async def test_the_retries_of_a_deleted_group_do_not_pass_for_legacy_retries(sim, before, clean, due_s):
-    async with sim.client() as mq:
-        await mq.admin.create_topic("jobs", queues=1)
-        await mq.send("jobs", "job")
+async def test_a_deleted_groups_retries_do_not_pass_for_legacy_retries(sim, before, outcome, clean, joins_first):
+    async def billed():
         async with consume(mq, "subscribe", "billing") as jobs:
-            assert await bodies(jobs, 2) == ["job"]
-            for way, delay_s in (before, 1), ("subscribe", due_s):
-                async with consume(mq, way, "billing_jobs") as failing, await anext(failing):
-                    raise Retry(after=timedelta(seconds=delay_s))
-            await trio.sleep(5)
-            ext = {"groupName": "billing_jobs", "cleanOffset": clean}
-            await mq.admin.session.request("broker-a", RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
-            assert await bodies(jobs, 40) == []
+            return await bodies(jobs, 30)
 
-
-@simulate(seeds=1, settings=CALM(nodes=1))
-async def test_a_later_subscription_does_not_inherit_the_retries_of_a_deleted_group(sim):
     async with sim.client() as mq:
         await mq.admin.create_topic("jobs", queues=1)
         await mq.send("jobs", "job")
+        earlier = await billed() if joins_first else []
+        async with consume(mq, before, "billing_jobs") as failing, await anext(failing):
+            raise outcome(after=timedelta(seconds=1))
         async with consume(mq, "subscribe", "billing_jobs") as failing, await anext(failing):
-            raise Retry(after=timedelta(seconds=1))
-        await trio.sleep(5)
-        ext = {"groupName": "billing_jobs", "cleanOffset": "true"}
+            raise Retry(after=timedelta(seconds=10))
+        ext = {"groupName": "billing_jobs", "cleanOffset": clean}
         await mq.admin.session.request("broker-a", RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
-        async with consume(mq, "subscribe", "billing") as jobs:
-            assert await bodies(jobs, 20) == ["job"]
+        assert earlier + await billed() == ["job"]
