@@ -136,7 +136,8 @@ class Resend:
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
             # An older attempt must not replace the request that its client is still waiting for.
-            if responded_ms is None and between_ms >= 0 and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
+            is_older = between_ms < 0 and self.send[0] != latest[0]
+            if responded_ms is None and not is_older and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
                 return True
             if _crossed(between_ms, waited_ms):
                 return True
