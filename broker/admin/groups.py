@@ -165,7 +165,8 @@ class GroupAdmin(Component):
     async def delete(self, request: Request) -> bytes:
         """Delete a consumer group and its pop retry topics.
 
-        Without `cleanOffset`, its offsets are kept for a later group of the same name.
+        Without `cleanOffset`, its offsets are kept for a later group of the same name. With it, a retry topic whose
+        name is ambiguous is deleted too.
         """
         name = DeleteGroupHeader.from_ext(request.ext).group_name
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")

@@ -11,7 +11,7 @@ from broker.log.admission import Admission
 from broker.metadata.groups import PRIORITY_FACTOR, SINCE, settings_of
 from broker.metadata.lite import attribute_error, bound_topic
 from broker.metadata.ops import GroupDel, GroupPut, Op, Scalar
-from broker.metadata.retry_topics import deletions_with_group
+from broker.metadata.retry_topics import deletions_with_group, deletions_with_offsets
 from broker.metadata.tables import Tables
 from broker.server.request import Refused
 from trimq.errors import BadName, BadRequest
@@ -63,10 +63,11 @@ def copied_settings(admission: Admission, name: str, settings: Mapping[str, Scal
 
 def deletion_ops(tables: Tables, name: str, *, drop_offsets: bool) -> list[Op]:
     """Return the ops that delete a consumer group and its pop retry topics, or the offsets that it has left."""
+    own = deletions_with_offsets(tables, name) if drop_offsets else []
     if (group := tables.groups.get(name)) is not None:
-        return [*deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]
+        return [*own, *deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]
     if drop_offsets and (gid := tables.groups.retired.get(name)) is not None:
-        return [GroupPut(gid, name, {}), GroupDel(gid, True)]  # the op deletes only a group that exists
+        return [*own, GroupPut(gid, name, {}), GroupDel(gid, True)]  # the op deletes only a group that exists
     return []
 
 

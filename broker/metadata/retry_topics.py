@@ -28,6 +28,7 @@ __all__ = [
     "RetryOwner",
     "acknowledged_topic",
     "deletions_with_group",
+    "deletions_with_offsets",
     "deletions_with_topic",
     "has_rival",
     "is_legacy_retry",
@@ -147,7 +148,7 @@ def is_legacy_retry(tables: Tables, record: Record) -> bool:
     found = properties.parse(record.properties)
     if not found.get(properties.RETRY_TOPIC):
         return True
-    if tables.groups.get(named_owner(record.topic.decode()).group) is not None:
+    if tables.groups.offsets_id(named_owner(record.topic.decode()).group) is not None:
         return False
     return record.reconsume_times > 0 and FIRST_POP_TIME in found and properties.FIRST_FAILURE not in found
 
@@ -156,6 +157,14 @@ def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:
     """Return the ops that delete the pop retry topics of a group's subscriptions."""
     retries = _pop_retry_topics(tables, group)
     return [TopicDel(tid) for tid, found in retries if all(owner.group == group for owner in found)]
+
+
+def deletions_with_offsets(tables: Tables, group: str) -> list[TopicDel]:
+    """Return the op that deletes a group's own retry topic if, without the group, it could pass for a legacy one."""
+    topic = tables.topics.get(retry_topic(group).encode())
+    if topic is None or "_" not in group or legacy_owners(tables, topic.name):
+        return []
+    return [TopicDel(topic.tid)]
 
 
 def deletions_with_topic(tables: Tables, topic: str) -> list[TopicDel]:

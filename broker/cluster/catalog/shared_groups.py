@@ -177,7 +177,7 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version, *, d
     if len(REDRIVE_PREFIX + name) < MAX_GROUP_BYTES:  # a name that was cut short may serve other groups too
         ops += deletion_ops(tables, REDRIVE_PREFIX + name, drop_offsets=True)
     for owned in (retry_topic(name), dlq_topic(name)):
-        if (topic := tables.topics.get(owned.encode())) is not None:
+        if (topic := tables.topics.get(owned.encode())) is not None and TopicDel(topic.tid) not in ops:
             ops.append(TopicDel(topic.tid))
     admission.put_ops([*ops, VERSIONS.put((CONSUMER_GROUP, name), deletion)])
 

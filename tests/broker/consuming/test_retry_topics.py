@@ -283,3 +283,24 @@ async def test_a_deleted_groups_retries_do_not_pass_for_legacy_retries(sim, befo
         ext = {"groupName": "billing_jobs", "cleanOffset": clean}
         await mq.admin.session.request("broker-a", RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
         assert earlier + await billed() == ["job"]
+
+
+@in_cluster
+async def test_a_groups_retry_topic_passes_to_no_other_account_at_any_stage_of_its_deletion(cluster, mq, a, b):
+    for account, topic, group in ("one", "jobs", "billing"), ("two", "pay", "billing_jobs"):
+        await mq.admin.create_topic(topic, queues=1)
+        await mq.admin.create_account(account, secret=SECRET, rights=rights_of(read=[topic], use=[group]))
+    await mq.send("pay", "private")
+    options = {"group": "billing_jobs", "start": Start.FIRST}
+    async with cluster.connect("one") as one, cluster.connect("two") as two, consume(one, "pop", "billing") as jobs:
+        for way, ordered in (two.pop, True), (two.pop, False), (two.subscribe, False):
+            async with way("pay", ordered=ordered, **options) as failing, await anext(failing):
+                raise Retry(after=timedelta(seconds=1))
+        for clean in "false", "true":
+            for target in "broker-a", "broker-b":
+                ext = {"groupName": "billing_jobs", "cleanOffset": clean}
+                await mq.admin.session.request(target, RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
+            assert await bodies(jobs, 10) == []
+        assert await mq.admin.session.route("%RETRY%billing_jobs") is None
+        async with two.subscribe("pay", **options) as again:
+            assert await bodies(again, 10) == ["private"]
