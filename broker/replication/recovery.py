@@ -28,7 +28,7 @@ from broker.replication.replicator import HARD_STATE_PATH
 from broker.replication.storage import RaftStorage, open_raft_storage
 from broker.store.commit_log import CommitLog, open_commit_log
 from broker.store.entry import EntryKind
-from broker.store.errors import StoreRefused
+from broker.store.errors import EntryDamaged, StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from broker.store.identity import LogTrust, last_incarnation, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
@@ -199,6 +199,9 @@ async def open_survivor(
             newest_ms, fenced = await _newest_ms(log), await fenced_from(fs)
             newest_ms = 0 if newest_ms > clock.wall_ms() + AHEAD_MS else newest_ms
             yield Survivor(config, membership, newest_ms, fenced, log, clock, fs, storage, hard)
+        except EntryDamaged:
+            _require_intact(log)
+            raise
         finally:
             with trio.CancelScope(shield=True):  # waits only for the disk
                 await hard.aclose()

@@ -645,10 +645,11 @@ async def test_a_removal_leaves_a_spare_voter_beside_a_weak_one(monkeypatch, aut
         assert await voters(site) == ["n0", "n1", "n4"]
 
 
-async def test_damage_in_an_old_message_is_found_before_a_recovery(monkeypatch, autojump_clock, tmp_path):
+@pytest.mark.parametrize("later", [("later", "still-later", "last"), ("last",)])
+async def test_damage_in_an_old_message_is_found_before_a_recovery(monkeypatch, autojump_clock, tmp_path, later):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await site.succeed("topic create own -q 1 --broker broker-a")
-        for body in "ROTTING", "later", "still-later", "last":
+        for body in "ROTTING", *later:
             await site.succeed(f"send own {body}")
             await trio.sleep(1)
         await site.a.nodes[2].stop()
