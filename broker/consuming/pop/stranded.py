@@ -190,24 +190,37 @@ class StrandedRetries(Component):
         owners = retry_topics.legacy_owners(tables, name) if shared else retry_topics.legacy_subscribers(tables, name)
         if not owners:
             return None if shared else CHECK_S  # a restore sets the offsets after the messages
-        moved = [await self._move(name, owner, owners, queue) for owner in owners for queue in queues]
+        # An offset makes a subscription an owner. It must not get one in a topic that a deleted group has left.
+        if not retry_topics.legacy_owners(tables, name) and not await self._has_legacy_retry(owners[0].group, queues):
+            return None
+        moved = [await self._move(owner, owners, queue) for owner in owners for queue in queues]
         return BUSY_S if any(moved) else None
 
-    async def _move(self, name: str, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue) -> bool:
+    def _legacy_retries(self, parts: Iterable[bytes | memoryview]) -> list[Record]:
+        records = (record for part in parts for record in unpack_records(part))
+        return [record for record in records if retry_topics.is_legacy_retry(self._admission.view.tables, record)]
+
+    async def _has_legacy_retry(self, group: str, queues: Sequence[Queue]) -> bool:
+        for queue in queues:
+            offset, end = queue.bounds()
+            while offset < end and self._queues.find(queue.key):
+                found = await queue.fetch_stored(group, offset, BATCH_MAX, self._copier.batch_bytes)
+                if self._legacy_retries(found.parts):
+                    return True
+                offset = max(found.next_offset, offset + 1)
+                await trio.lowlevel.checkpoint()
+        return False
+
+    async def _move(self, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue) -> bool:
         """Copy a batch of a subscription's retries and log its offset in the same entry. False if none is unread."""
         group = self._admission.view.group(owner.group)
         if group is None or not queue.count_from(start := self._unread(group.gid, queue)):
             return False
         await self._replicator.capacity()
         found = await queue.fetch_stored(group.name, start, BATCH_MAX, self._copier.batch_bytes)
-        tables = self._admission.view.tables
-        records = [record for part in found.parts for record in unpack_records(part)]
-        retries = [record for record in records if retry_topics.is_legacy_retry(tables, record)]
-        if records and not retries and owner not in retry_topics.legacy_owners(tables, name):
-            return False  # an offset would make it an owner of a deleted group's topic
         copies = [
             PendingCopy(record, partial(self._copy, owner), group.name)
-            for record in retries
+            for record in self._legacy_retries(found.parts)
             if len(owners) == 1 or owner in await self._owners_of(record, owners)
         ]
         view = self._admission.view

@@ -124,7 +124,8 @@ async def test_after_a_change_from_pop_only_the_retry_comes_again(sim: Simulatio
 async def store_as_before(replica: Replica, user: User, subscriptions: dict[str, str], extra: bytes = b"") -> None:
     """Store an earlier release's state: offsets without subscription records, and retries in one shared topic."""
     admission = replica.admission
-    await admission.apply([TopicPut(admission.view.tables.topics.highest + 1, LEGACY, 1, 1)])
+    if admission.view.topic(LEGACY.encode()) is None:
+        await admission.apply([TopicPut(admission.view.tables.topics.highest + 1, LEGACY, 1, 1)])
     for group, topic in subscriptions.items():
         await create(user, topic, 1)
         await user.send(topic, topic.encode(), props={"UNIQ_KEY": topic})
@@ -151,6 +152,19 @@ async def test_retries_under_the_legacy_name_reach_their_owners(autojump_clock, 
                 found = await consumer.pop()
                 assert [(each.body, each.message.reconsume_times) for each in found] == [(topic.encode(), 1)] * expected
                 assert [await consumer.ack(each) for each in found] == [0] * expected
+
+
+@pytest.mark.trio
+async def test_a_legacy_retry_is_found_behind_many_retries_of_a_deleted_group(autojump_clock):
+    async with open_local() as (replica, user, _):
+        await user.heartbeat("c", "billing_eu_orders", {"other": "*"})
+        raw = b"RETRY_TOPIC\x01other\x02"
+        own = [PutMessage(LEGACY.encode(), 0, b"own", raw, 0, 0, START_MS, bytes(8), 1, own=True) for _ in range(200)]
+        replica.admission.put_batch(own)
+        assert (await user.request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "billing_eu_orders"})).code == 0
+        await store_as_before(replica, user, {"billing": "eu_orders"})
+        await trio.sleep(2)
+        assert [each.body for each in await PopUser(user, "billing", "eu_orders").pop()] == [b"eu_orders"]
 
 
 @pytest.mark.trio
