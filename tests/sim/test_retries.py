@@ -162,7 +162,7 @@ def test_an_attempt_that_a_paused_follower_forwards_after_the_retry_is_not_store
     run(scenario)
 
 
-def test_an_attempt_that_arrives_after_its_retry_does_not_swallow_the_next_send() -> None:
+def test_two_sends_have_two_copies_although_an_attempt_arrived_after_its_retry() -> None:
     async def scenario(group: Group) -> None:
         first, again = await group.connect(group.follower), await group.connect(group.leader)
         for node in group.sim.nodes:
