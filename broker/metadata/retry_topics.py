@@ -20,7 +20,6 @@ from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
 from trimq.message import properties
 from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, retry_topic
-from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.pop import pop_retry_topic as legacy_name
 from trimq.message.record import Record
 
@@ -142,15 +141,11 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
 def is_legacy_retry(tables: Tables, record: Record) -> bool:
     """Return whether a record in `%RETRY%group_topic` is a pop retry, and not a retry of a group `group_topic`.
 
-    A group's own retries name their origin. A legacy retry does so only if the popped message did. It has then failed
-    under pop, in a release that did not record the time of the first failure.
+    Such a group counts until its offsets are deleted. Its retries name their origin, and legacy ones do not.
     """
-    found = properties.parse(record.properties)
-    if not found.get(properties.RETRY_TOPIC):
-        return True
-    if tables.groups.offsets_id(named_owner(record.topic.decode()).group) is not None:
-        return False
-    return record.reconsume_times > 0 and FIRST_POP_TIME in found and properties.FIRST_FAILURE not in found
+    if tables.groups.offsets_id(named_owner(record.topic.decode()).group) is None:
+        return tables.topics.get(record.topic) is not None  # it may have gone with the group since the read
+    return not properties.get(record.properties, b"RETRY_TOPIC")
 
 
 def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:

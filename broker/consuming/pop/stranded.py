@@ -205,7 +205,7 @@ class StrandedRetries(Component):
             offset, end = queue.bounds()
             while offset < end and self._queues.find(queue.key):
                 found = await queue.fetch_stored(group, offset, BATCH_MAX, self._copier.batch_bytes)
-                if self._legacy_retries(found.parts):
+                if any(each.reconsume_times for each in self._legacy_retries(found.parts)):  # not a direct send
                     return True
                 offset = max(found.next_offset, offset + 1)
                 await trio.lowlevel.checkpoint()

@@ -138,7 +138,9 @@ async def store_as_before(replica: Replica, user: User, subscriptions: dict[str,
 
 @pytest.mark.trio
 @pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.parametrize("extra", [b"", b"RETRY_TOPIC\x01other\x02"], ids=["plain", "forwarded"])
+@pytest.mark.parametrize(
+    "extra", [b"", b"RETRY_TOPIC\x01other\x02__FIRST_FAILURE_MS\x011\x02"], ids=["plain", "restored"]
+)
 async def test_retries_under_the_legacy_name_reach_their_owners(autojump_clock, count, extra):
     subscriptions = dict([("billing", "eu_orders"), ("billing_eu", "orders")][:count])
     world = World()
