@@ -714,7 +714,7 @@ class Wiring:
                 peers,
             )
         )
-        add(DiskReserve(config, store, replicator, peers))
+        add(DiskReserve(config, state, store, replicator, peers))
         add(ClockCheck(state, store, replicator, peers))
         add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
         add(

@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 import trio
@@ -50,6 +51,8 @@ log = logging.getLogger(__name__)
 
 TRIM_EVERY_S: Final = 10.0
 MEASURE_EVERY_S: Final = 1.0
+MEASUREMENTS_PER_RESERVE: Final = 8
+"""Free space is also measured as the log grows, because producers may write more than the reserve in a second."""
 
 
 class TopicRetention(Component):
@@ -189,11 +192,21 @@ class TopicRetention(Component):
 class DiskReserve(Component):
     """Measures a replica's free disk space, and rejects sends while it leads and is down to the reserve."""
 
-    def __init__(self, config: BrokerConfig, store: MessageStore, replicator: RaftReplicator, peers: Peers) -> None:
+    def __init__(
+        self, config: BrokerConfig, state: GroupState, store: MessageStore, replicator: RaftReplicator, peers: Peers
+    ) -> None:
         self._config = config
         self._store = store
         self._replicator = replicator
         self._peers = peers
+        self._pause = trio.CancelScope()
+        self._measure_at = inf
+        """The log position that ends the pause."""
+        state.on_applied.append(self._applied)
+
+    def _applied(self, _index: int, end: int) -> None:
+        if end >= self._measure_at:
+            self._pause.cancel()
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -201,6 +214,7 @@ class DiskReserve(Component):
         task_status.started()
         store = self._store
         while True:
+            measured_at = store.dispatched_end
             with suppress(OSError):  # the log's writer reports a broken disk
                 store.space = await store.fs.space()
             closed = store.on_reserve and self._replicator.admitting and not await self._others_have_space()
@@ -212,7 +226,10 @@ class DiskReserve(Component):
                     else "no longer rejecting sends for lack of disk space"
                 )
                 log.warning(phrase, extra={"group": self._config.broker_name, "free": store.space[0]})
-            await trio.sleep(MEASURE_EVERY_S)
+            reserve = store.config.retention.reserve(store.space[1]) or inf
+            self._measure_at = measured_at + reserve / MEASUREMENTS_PER_RESERVE
+            with trio.CancelScope() as self._pause:
+                await trio.sleep(MEASURE_EVERY_S)
 
     async def _others_have_space(self) -> bool:
         """Return whether the other replicas can keep the group writable when this disk is full."""

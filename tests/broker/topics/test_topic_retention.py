@@ -135,6 +135,17 @@ async def test_on_a_nearly_full_disk_consumers_continue_and_a_purge_unblocks_pro
         assert len(messages(await user.pull("kept", 0, 0))) == 1, "its segment stays"
 
 
+async def test_a_fast_producer_does_not_use_up_the_reserve(autojump_clock: object) -> None:
+    async with open_local(admin_allow=OPERATORS, segment_bytes=1 << 20, clean_forcibly=False) as (replica, user, _):
+        replica.store.fs.capacity = 48 << 20
+        await trio.sleep(2)
+        while (response := await user.send("T", bytes(100_000))).code == 0:
+            pass
+        assert "nearly full" in response.remark
+        assert (await replica.store.fs.space())[0] > 0
+        assert (await user.request(Code.PURGE_TOPIC, {"topic": "T"})).code == 0
+
+
 async def test_a_disk_that_fills_between_two_snapshots_is_freed_without_another_write(autojump_clock: object) -> None:
     async with open_local(segment_bytes=1 << 20) as (replica, user, _):
         replica.store.fs.capacity = 16 << 20
