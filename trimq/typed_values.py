@@ -166,7 +166,7 @@ _UNITS: Final[Mapping[str, tuple[Mapping[str, int], int, str]]] = {
     "ms": (_MS, 1, ", such as 30000 or 30s"),
     "seconds": (_MS, 1_000, ", such as 3600 or 1h"),
     "hours": (_MS, 3_600_000, ", such as 48, 48h or 2d"),
-    "bytes": (_BYTES, 1, ", such as 1048576 or 1MiB"),
+    "bytes": (_BYTES, 1, ", with an optional unit such as KiB or MiB"),
     "percent": ({"%": 1}, 1, ""),
 }
 """Maps a key's unit to the suffixes that a value may have, the size of the key's own unit, and examples."""

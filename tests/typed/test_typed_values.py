@@ -93,7 +93,7 @@ def test_values(parser: Parser, text: str, value: object) -> None:
         (HOURS, "1,024", "write the digits without separators"),
         (HOURS, "90m", "that is 1.5, which is not a whole number"),
         (HOURS, "2w", "such as 48, 48h or 2d"),
-        (SIZE, "1024*1024", "such as 1048576 or 1MiB"),
+        (SIZE, "1024*1024", "with an optional unit such as KiB or MiB"),
         (values.networks(), "10.0.0.7/16", "has host bits set"),
         (values.address_list(), "localhost", "'localhost' is not host:port"),
         (values.address_list(), "a: 1", "'a:' is not host:port"),
