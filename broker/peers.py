@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from dataclasses import replace
 
 import trio
@@ -140,9 +140,11 @@ class Peers(Component):
             Reason.LEVEL_TOO_LOW.ext,
         )
 
-    async def hellos(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Command | None]:
+    async def hellos(
+        self, timeout_s: float = REQUEST_TIMEOUT_S, *, only: Container[str] | None = None
+    ) -> dict[str, Command | None]:
         """Return each other member's response to HELLO, or None if there is none."""
-        others = self._others()
+        others = {node: address for node, address in self._others().items() if only is None or node in only}
         responses = await greet(self._invoke, self._config.broker_name, others.values(), timeout_s)
         return {node: responses.get(address) for node, address in others.items()}
 

@@ -236,6 +236,6 @@ class DiskReserve(Component):
         status, voters = self._replicator.status(), dict(self._replicator.replicas.voters)
         if status.strategy != "raft":
             return False
-        hellos = await self._peers.hellos()
-        responses = [hellos.get(peer.node_id) for peer in status.peers if peer.connected and peer.node_id in voters]
+        connected = [peer.node_id for peer in status.peers if peer.connected and peer.node_id in voters]
+        responses = (await self._peers.hellos(only=connected)).values()  # the disk keeps filling during a timeout
         return sum(response is None or "onReserve" not in response.ext for response in responses) > len(voters) // 2

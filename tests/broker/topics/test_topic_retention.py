@@ -174,3 +174,16 @@ async def test_a_leader_refuses_only_when_no_majority_has_free_space_without_it(
                 disk.capacity = int((total - free) / share)
                 await trio.sleep(3)
                 assert (await user.send("T", b"x")).code == code
+
+
+async def test_a_silent_follower_does_not_delay_the_refusal(autojump_clock: object) -> None:
+    async with open_cluster(segment_bytes=1 << 20, clean_forcibly=False) as cluster:
+        leader = await cluster.ready()
+        silent, other = cluster.followers()
+        cluster.world.at(silent.ip)._net.partition(silent.ip, [leader.ip, other.ip])
+        leader.replica().store.fs.capacity = 48 << 20
+        await trio.sleep(30)
+        async with open_user(cluster.world, leader.replica().address) as user:
+            while (response := await user.send("T", bytes(100_000))).code == 0:  # noqa: ASYNC110  (paces sends)
+                await trio.sleep(0.01)
+        assert "nearly full" in response.remark
