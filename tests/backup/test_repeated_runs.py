@@ -153,6 +153,20 @@ def test_a_schedule_that_runs_in_both_clusters_is_stored_once(mirror, old, new, 
     assert len(ids) == len(set(ids)) > 6
 
 
+def test_a_later_run_warns_of_schedules_that_have_changed_at_the_source(mirror, old, topic, caplog):
+    with trimq.blocking.connect(old) as mq:
+        for name in "same", "moved", "gone":
+            mq.repeat(topic, "x", name=name, cron="0 1 29 2 *")
+        mirror()
+        mq.repeat(topic, "x", name="moved", cron="0 2 29 2 *")
+        mq.admin.cancel_schedule(topic, "gone")
+    mirror()
+    assert sorted(line.partition(" at the source")[0] for line in caplog.messages if " at the source" in line) == [
+        f"schedule 'gone' of topic {topic} is cancelled",
+        f"schedule 'moved' of topic {topic} differs",
+    ]
+
+
 def test_a_mirror_connects_to_its_source_with_a_context(old, new, topic, tmp_path, monkeypatch):
     monkeypatch.setenv("TRIMQ_CONTEXTS_FILE", str(tmp_path / "contexts.json"))
     run("context", "create", "old", "-n", old)

@@ -49,6 +49,7 @@ __all__ = [
     "read_accounts",
     "read_entries",
     "read_saved",
+    "warn_of_stale_schedules",
 ]
 
 log = logging.getLogger(__name__)
@@ -213,6 +214,24 @@ async def put_schedules(
                 continue
         count += 1
     return count
+
+
+async def warn_of_stale_schedules(
+    mq: trimq.Client, copied: Collection[tuple[str, str]], schedules: Sequence[SavedSchedule]
+) -> None:
+    """Warn of the schedules that were `copied` earlier, by topic and name, and that now differ from `schedules`."""
+    current = {(each.topic, each.name): (each.cron, each.zone, each.body) for each in schedules}
+    topics = {topic for topic, _ in copied}
+    for group in await replica_groups_of(mq, LOGICAL_GROUP) if copied else ():
+        for each in await _read_schedules(mq, group, topics, (), set()):
+            key = each.topic, each.name
+            if key in copied and current.get(key) != (each.cron, each.zone, each.body):
+                log.warning(
+                    "schedule %r of topic %s %s at the source, and stays as it is at the destination",
+                    each.name,
+                    each.topic,
+                    "differs" if key in current else "is cancelled",
+                )
 
 
 async def put_savepoint(

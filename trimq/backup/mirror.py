@@ -40,6 +40,7 @@ from trimq.backup.catalog import (
     put_schedules,
     read_entries,
     read_saved,
+    warn_of_stale_schedules,
 )
 from trimq.backup.cluster import (
     AT_ONCE,
@@ -375,6 +376,8 @@ class Mirror:
                 self._target, savepoint, ends, topics, self._left_out
             ):
                 given.savepoints.add(key)
+        copied = {(topic, name) for topic, name in given.schedules if topic in topics}
+        await warn_of_stale_schedules(self._target, copied, catalog.schedules)
         schedules = [each for each in catalog.schedules if (each.topic, each.name) not in given.schedules]
         await put_schedules(self._target, schedules, self._pairs, self._left_out)  # last, or both would send
         if SCHEDULES not in self._left_out:
