@@ -592,12 +592,11 @@ class App:
 
 
 async def _leave_together(consumers: Sequence[PopConsumer | PushConsumer]) -> None:
-    """If the brokers do not respond, each pop consumer waits for seconds. Those must not add up."""
+    """If the brokers do not respond, each consumer waits for seconds. Those must not add up."""
     with anyio.CancelScope(shield=True):  # each has its own time limits
         async with anyio.create_task_group() as tasks:
             for consumer in consumers:
-                if isinstance(consumer, PopConsumer):
-                    tasks.start_soon(consumer._leave)
+                tasks.start_soon(consumer._leave)
 
 
 def _check_options(decorator: str, given: Mapping[str, object], known: type) -> None:

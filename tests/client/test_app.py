@@ -14,6 +14,7 @@ import anyio
 import pytest
 
 import trimq
+from tests.client.helpers.clusters import in_cluster
 from trimq import blocking
 from trimq.app import App
 from trimq.errors import BadRequest
@@ -490,3 +491,20 @@ def test_a_handler_gets_a_resource_that_is_a_new_type(mq_app):
 
     mq_app(app).send("orders", Order("tea", 1))
     assert event.is_set()
+
+
+@in_cluster()
+async def test_the_groups_waits_for_dead_brokers_do_not_add_up(cluster, mq):
+    async def handle(order: str) -> None:
+        pass
+
+    await mq.admin.create_topic("orders", queues=1)
+    app = App(cluster.connect)
+    for number in range(8):
+        app.on("orders", group=f"g{number}")(handle)
+    async with app.open():
+        await anyio.sleep(3)
+        for node in cluster.sim.nodes:
+            await node.kill()
+        began = anyio.current_time()
+    assert anyio.current_time() - began < 15

@@ -97,6 +97,18 @@ async def test_one_client_twice_in_a_group(sim: Simulation, warned: Warned, capl
 
 
 @simulated
+async def test_two_tasks_that_join_a_group_at_once(sim: Simulation, warned: Warned) -> None:
+    async def join():
+        async with mq.subscribe("orders", group="billing"):
+            await trio.sleep(1)
+
+    async with sim.client() as mq, trio.open_nursery() as tasks:
+        tasks.start_soon(join)
+        tasks.start_soon(join)
+    assert sum("subscribes twice" in line for line in warned()) == 1
+
+
+@simulated
 async def test_a_queue_count_of_the_wrong_type_is_refused(sim: Simulation, warned: Warned) -> None:
     async with sim.client() as mq:
         with pytest.raises(BadRequest, match=r"queues must be an integer .*, got '4'"):

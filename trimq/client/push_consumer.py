@@ -167,6 +167,7 @@ class PushConsumer:
         holds = Holds(instance, options.group, readers, self._hold_lost)
         self._delivery = HandlerQueue(instance, options, readers, self._running, tasks, holds)
         self._assignment = Assignment(instance, options, readers, self._delivery, holds, tasks, self._changed)
+        self._has_left = False
         self._instance = instance
         self._options = options
         self._since_ms = instance.clock.wall_ms()
@@ -366,10 +367,23 @@ class PushConsumer:
 
     async def _leave(self) -> None:
         """Stop, commit the offsets and leave the group, so that others take over the queues. It can be repeated."""
+        if self._has_left:
+            return
         self.stop()
         await self._delivery.wait_finished()
         await self._assignment.leave()
         self._instance.remove_consumer(self)
+        self._has_left = True
+
+
+def _warn_if_subscribed(instance: Instance, options: PushOptions) -> None:
+    if not options.broadcast and instance.feature(AdminRequests).of(options.group):
+        log.warning(
+            "this client subscribes twice in the same consumer group but counts as one member, so each consumer "
+            "may receive the other's messages: subscribe once with all topics and use run(concurrency=...), or "
+            "use a separate group for each",
+            extra={"group": options.group},
+        )
 
 
 @asynccontextmanager
@@ -379,13 +393,6 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
     Entering waits for the first assignment, so that messages sent afterwards are delivered. Exiting stops delivery,
     gives handlers five seconds to finish, commits the offsets and leaves the group.
     """
-    if not options.broadcast and instance.feature(AdminRequests).of(options.group):
-        log.warning(
-            "this client subscribes twice in the same consumer group but counts as one member, so each consumer "
-            "may receive the other's messages: subscribe once with all topics and use run(concurrency=...), or "
-            "use a separate group for each",
-            extra={"group": options.group},
-        )
     if options.has_unused_timeout:
         log.warning(
             "Limits.process_s does not apply to an ordered or broadcast consumer: pass process_s itself",
@@ -396,6 +403,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
         assignment = consumer._assignment
         try:
             await assignment.discover()
+            _warn_if_subscribed(instance, options)
             instance.add_consumer(consumer)
             stop_watching = instance.routes.watch(consumer._route_changed)
             stop_responding = instance.feature(AdminRequests).add(consumer)
