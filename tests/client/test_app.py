@@ -508,3 +508,26 @@ async def test_the_groups_waits_for_dead_brokers_do_not_add_up(cluster, mq):
             await node.kill()
         began = anyio.current_time()
     assert anyio.current_time() - began < 15
+
+
+@in_cluster()
+async def test_a_group_commits_if_the_brokers_return_while_another_delays_the_stop(cluster, mq):
+    app = App(cluster.connect, shutdown_timeout=30)
+
+    @app.on("orders", group="quick")
+    async def quick(order: str) -> None:
+        await anyio.sleep(2)
+
+    @app.on("orders", group="slow")
+    async def slow(order: str) -> None:
+        await anyio.sleep(10)
+        await cluster.sim.heal()
+        await anyio.sleep(10)
+
+    await mq.admin.create_topic("orders", queues=1)
+    async with app.open():
+        await mq.send("orders", "tea")
+        await anyio.sleep(1)
+        for node in cluster.sim.nodes:
+            await node.kill()
+    assert (await mq.admin.lag("quick")).messages == 0

@@ -367,8 +367,6 @@ class PushConsumer:
 
     async def _leave(self) -> None:
         """Stop, commit the offsets and leave the group, so that others take over the queues. It can be repeated."""
-        if self._has_left:
-            return
         self.stop()
         await self._delivery.wait_finished()
         await self._assignment.leave()
@@ -422,7 +420,8 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 yield consumer
                 consumer._delivery.warn_unacknowledged()
             finally:
-                await consumer._leave()
+                if not consumer._has_left:  # an app's consumers leave together
+                    await consumer._leave()
                 stop_watching()
                 stop_responding()
         finally:
