@@ -161,9 +161,9 @@ def test_a_later_run_warns_of_schedules_that_have_changed_at_the_source(mirror, 
         mq.repeat(topic, "x", name="moved", cron="0 2 29 2 *")
         mq.admin.cancel_schedule(topic, "gone")
     mirror()
-    assert sorted(line.partition(" at the source")[0] for line in caplog.messages if " at the source" in line) == [
-        f"schedule 'gone' of topic {topic} is cancelled",
-        f"schedule 'moved' of topic {topic} differs",
+    assert sorted(line.partition(":")[0] for line in caplog.messages if "is outdated" in line) == [
+        f"schedule 'gone' of topic {topic} is cancelled at the source",
+        f"schedule 'moved' of topic {topic} differs from the source's",
     ]
 
 

@@ -219,18 +219,21 @@ async def put_schedules(
 async def warn_of_stale_schedules(
     mq: trimq.Client, copied: Collection[tuple[str, str]], schedules: Sequence[SavedSchedule]
 ) -> None:
-    """Warn of the schedules that were `copied` earlier, by topic and name, and that now differ from `schedules`."""
+    """Warn of the schedules that count as `copied`, by topic and name, and that now differ from `schedules`."""
     current = {(each.topic, each.name): (each.cron, each.zone, each.body) for each in schedules}
     topics = {topic for topic, _ in copied}
     for group in await replica_groups_of(mq, LOGICAL_GROUP) if copied else ():
         for each in await _read_schedules(mq, group, topics, (), set()):
             key = each.topic, each.name
             if key in copied and current.get(key) != (each.cron, each.zone, each.body):
+                state = "differs from the source's" if key in current else "is cancelled at the source"
+                remedy = "set it again" if key in current else "cancel it"
                 log.warning(
-                    "schedule %r of topic %s %s at the source, and stays as it is at the destination",
+                    "schedule %r of topic %s %s: if the destination's is outdated, %s there",
                     each.name,
                     each.topic,
-                    "differs" if key in current else "is cancelled",
+                    state,
+                    remedy,
                 )
 
 

@@ -376,12 +376,12 @@ class Mirror:
                 self._target, savepoint, ends, topics, self._left_out
             ):
                 given.savepoints.add(key)
-        copied = {(topic, name) for topic, name in given.schedules if topic in topics}
-        await warn_of_stale_schedules(self._target, copied, catalog.schedules)
         schedules = [each for each in catalog.schedules if (each.topic, each.name) not in given.schedules]
         await put_schedules(self._target, schedules, self._pairs, self._left_out)  # last, or both would send
         if SCHEDULES not in self._left_out:
             given.schedules.update((each.topic, each.name) for each in schedules)
+        copied = {(topic, name) for topic, name in given.schedules if topic in topics}
+        await warn_of_stale_schedules(self._target, copied, catalog.schedules)
         for name in self._destination.layouts:
             await restrict(self._target, name, layout := self._unreleased(name))
             given.released.update((name, topic) for topic in layout.topics)
