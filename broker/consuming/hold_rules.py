@@ -5,6 +5,7 @@
 - A *keep* stores the holder's offset and progress, unless the group was reset or the log has lost what the holder
   read. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
 - A *release* stores the same, and frees the queue.
+- A change that arrives after its consumer's release or refusal does not acquire the queue, since nobody would read it.
 
 The first crash puts the queue's messages on probation. A crash on probation makes suspects of those in the window, and
 a crash while a suspect runs counts as an attempt of that message. `trimq.client.crash_guard` is the consumer's side.
@@ -35,6 +36,8 @@ class QueueFacts(NamedTuple):
     """Whether a member that pops in order may be processing a message of the queue."""
     may_lower: bool
     """Whether the requester made the latest pull, which allows it to commit a lower offset."""
+    is_overtaken: bool
+    """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
 
 
 class Decision(NamedTuple):
@@ -57,11 +60,11 @@ def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decis
     if hold.token == request.token:
         if change.serial < hold.serial:
             return Decision(HoldResult(mq=change.mq, status="retry"))
-    elif not _may_succeed(request, change, hold, facts):
+    elif facts.is_overtaken or not _may_succeed(request, change, hold, facts):
         return Decision(HoldResult(mq=change.mq, status="refused", holder=hold.client))
     if change.action != "take":
         return _store(request, change, hold, facts)
-    if facts.is_in_ordered_pop:
+    if facts.is_overtaken or facts.is_in_ordered_pop:
         return Decision(HoldResult(mq=change.mq, status="refused"))
     return _take(request, change, hold, facts)
 

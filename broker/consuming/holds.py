@@ -7,6 +7,7 @@ refused is notified when the queue is released.
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -45,6 +46,8 @@ log = logging.getLogger(__name__)
 
 SILENT_S: Final = 60.0
 """A member loses a hold that another one wants if it does not mention it for this long. Holders do so every 20 s."""
+ENDED_MAX: Final = 65_536
+"""How many releases and refusals a leader remembers. A hold that a delayed take gets anyway ends after `SILENT_S`."""
 
 
 def read_request(body: bytes | memoryview) -> HoldRequest:
@@ -107,10 +110,13 @@ class QueueHolds(Component):
         self._lineage = lineage
         self._wishes: dict[tuple[int, int], _Wish] = {}
         """By consumer group id and queue key, in the order in which they were last asked for."""
+        self._ended: OrderedDict[tuple[int, int, str], int] = OrderedDict()
+        """By those and a consumer's token, the serial of its last release or refusal. A hold has only its holder's."""
 
     @on_term_end
     def end_term(self) -> None:
         self._wishes.clear()
+        self._ended.clear()
 
     @route(RequestCode.HOLD_QUEUES, pool="client", needs=Needs.READY_OR_SLAVE, right=HOLD)
     async def serve(self, request: Request) -> bytes:
@@ -163,6 +169,7 @@ class QueueHolds(Component):
             ops += self._ops(body, change, (gid, key), facts, decision)
             if decision.result.status == "released":
                 self._cursors.wake(gid, key)  # a pop is served after this entry is in the view
+            self._note_end((gid, key, body.token), change, decision)
             results.append(self._result(change, decision, gid, key))
             waiting.update(self._note_wish(body, change, (gid, key), decision))
         if ops:
@@ -212,6 +219,7 @@ class QueueHolds(Component):
             holder_is_alive=hold is not None and is_member and not (is_silent or hold.is_abandoned),
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.pulled_last(body.consumerGroup, change.mq.topic, change.mq.queueId, peer),
+            is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
         )
 
     def _ops(
@@ -251,6 +259,12 @@ class QueueHolds(Component):
         if cursor.pull_start() != cursor.committed:
             return replace(result, offset=None)  # the group continues after the messages that it has popped
         return result
+
+    def _note_end(self, claim: tuple[int, int, str], change: HoldChange, decision: Decision) -> None:
+        if decision.result.status in ("released", "refused"):
+            self._ended[claim] = max(change.serial, self._ended.pop(claim, 0))
+            if len(self._ended) > ENDED_MAX:
+                self._ended.popitem(last=False)
 
     def _note_wish(
         self, body: HoldRequest, change: HoldChange, place: tuple[int, int], decision: Decision

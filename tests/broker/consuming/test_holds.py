@@ -64,6 +64,26 @@ async def test_every_change_is_safe_to_repeat_and_to_delay(autojump_clock) -> No
         assert await b.do("take") == taken
 
 
+@pytest.mark.parametrize("overtaken_by", ["release", "refused release", "refused repeat"])
+@pytest.mark.parametrize(("action", "offset"), [("take", None), ("keep", 0)])
+async def test_a_delayed_change_does_not_get_a_free_queue_for_a_member_that_has_given_up(
+    autojump_clock, overtaken_by: str, action: str, offset: int | None
+) -> None:
+    async with two_members() as (_, a, b):
+        delayed = a.change(action, offset=offset)
+        if overtaken_by == "release":
+            assert (await a.do("release")).status == "released"
+        await b.do("take")
+        if overtaken_by != "release":
+            overtaking = delayed if overtaken_by == "refused repeat" else a.change("release")
+            assert (await a.send(overtaking)).status == "refused"
+        await b.do("release", resets=0, offset=2)
+        assert (await a.send(delayed)).status == "refused"
+        assert (await b.do("take")).status == "held"
+        await b.do("release", resets=0, offset=2)
+        assert (await a.do("take")).status == "held"
+
+
 async def test_a_member_that_never_mentions_its_hold_loses_it(autojump_clock) -> None:
     async with two_members() as (_, a, b):
         await a.do("take")
