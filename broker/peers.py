@@ -143,7 +143,7 @@ class Peers(Component):
     async def hellos(
         self, timeout_s: float = REQUEST_TIMEOUT_S, *, only: Container[str] | None = None
     ) -> dict[str, Command | None]:
-        """Return each other member's response to HELLO, or None if there is none."""
+        """Return the response to HELLO of each other member, or of `only` these. None means that it is silent."""
         others = {node: address for node, address in self._others().items() if only is None or node in only}
         responses = await greet(self._invoke, self._config.broker_name, others.values(), timeout_s)
         return {node: responses.get(address) for node, address in others.items()}

@@ -238,4 +238,4 @@ class DiskReserve(Component):
             return False
         connected = [peer.node_id for peer in status.peers if peer.connected and peer.node_id in voters]
         responses = (await self._peers.hellos(only=connected)).values()  # the disk keeps filling during a timeout
-        return sum(response is None or "onReserve" not in response.ext for response in responses) > len(voters) // 2
+        return sum(each is not None and "onReserve" not in each.ext for each in responses) > len(voters) // 2

@@ -187,3 +187,17 @@ async def test_a_silent_follower_does_not_delay_the_refusal(autojump_clock: obje
             while (response := await user.send("T", bytes(100_000))).code == 0:  # noqa: ASYNC110  (paces sends)
                 await trio.sleep(0.01)
         assert "nearly full" in response.remark
+
+
+async def test_a_connected_follower_that_does_not_report_its_space_does_not_count(autojump_clock: object) -> None:
+    async with open_cluster(segment_bytes=1 << 20, clean_forcibly=False) as cluster:
+        leader = await cluster.ready()
+        silent, other = cluster.followers()
+        store = leader.replica().store
+        free, total = await store.fs.space()
+        store.fs.capacity = int((total - free) / 0.97)
+        await trio.sleep(3)
+        assert (store.on_reserve, store.closed_to_producers) == (True, False)
+        cluster.world.at(silent.ip)._net.partition(silent.ip, [leader.ip, other.ip])
+        await trio.sleep(3)  # the next measurement, and one timeout
+        assert store.closed_to_producers
