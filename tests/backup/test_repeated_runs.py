@@ -155,15 +155,18 @@ def test_a_schedule_that_runs_in_both_clusters_is_stored_once(mirror, old, new, 
 
 def test_a_later_run_warns_of_schedules_that_have_changed_at_the_source(mirror, old, topic, caplog):
     with trimq.blocking.connect(old) as mq:
-        for name in "same", "moved", "gone":
-            mq.repeat(topic, "x", name=name, cron="0 1 29 2 *")
+        for name in "same", "moved", "gone", "tagged":
+            mq.repeat(topic, "x", name=name, cron="0 1 29 2 *", tag="old")
         mirror()
-        mq.repeat(topic, "x", name="moved", cron="0 2 29 2 *")
+        mq.repeat(topic, "x", name="same", cron="0 1 29 2 *", tag="old")
+        mq.repeat(topic, "x", name="tagged", cron="0 1 29 2 *", tag="new")
+        mq.repeat(topic, "x", name="moved", cron="0 2 29 2 *", tag="old")
         mq.admin.cancel_schedule(topic, "gone")
     mirror()
     assert sorted(line.partition(":")[0] for line in caplog.messages if "is outdated" in line) == [
         f"schedule 'gone' of topic {topic} is cancelled at the source",
         f"schedule 'moved' of topic {topic} differs from the source's",
+        f"schedule 'tagged' of topic {topic} differs from the source's",
     ]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import asdict
+from operator import attrgetter
 
 import msgspec
 
@@ -220,12 +221,13 @@ async def warn_of_stale_schedules(
     mq: trimq.Client, copied: Collection[tuple[str, str]], schedules: Sequence[SavedSchedule]
 ) -> None:
     """Warn of the schedules that count as `copied`, by topic and name, and that now differ from `schedules`."""
-    current = {(each.topic, each.name): (each.cron, each.zone, each.body) for each in schedules}
+    definition = attrgetter("cron", "zone", "properties", "flag", "body")
+    current = {(each.topic, each.name): definition(each) for each in schedules}
     topics = {topic for topic, _ in copied}
     for group in await replica_groups_of(mq, LOGICAL_GROUP) if copied else ():
         for each in await _read_schedules(mq, group, topics, (), set()):
             key = each.topic, each.name
-            if key in copied and current.get(key) != (each.cron, each.zone, each.body):
+            if key in copied and current.get(key) != definition(each):
                 state = "differs from the source's" if key in current else "is cancelled at the source"
                 remedy = "set it again" if key in current else "cancel it"
                 log.warning(
