@@ -134,7 +134,8 @@ async def test_keys_belong_to_an_account_and_a_topic(cluster, mq):
 
 @in_cluster(groups=1, idempotency_keys_max=6)
 async def test_keys_are_refused_when_there_is_no_room_and_forgotten_after_their_window(cluster, mq):
-    await mq.admin.update_topic("t", attributes="+idempotency.window=30s")
+    (changed,) = await mq.admin.update_topic("t", attributes="+idempotency.window=30s")
+    assert changed.changes == {"idempotency.window": ("10m", "30s")}
     with pytest.raises(TrimqError, match="not between 1s and 1d"):
         await mq.admin.update_topic("t", attributes="+idempotency.window=2d")
     await send_all(mq, "abc")

@@ -161,7 +161,8 @@ class Placement:
         """Raise `NoRoute` unless all of these replica groups are running."""
         if not groups or not self.leaders.keys() >= set(groups):
             unknown = ", ".join(sorted(set(groups) - self.leaders.keys())) or "for the queues"
-            raise NoRoute(f"found no replica group {unknown}", advice=f"available: {', '.join(self.leaders) or 'none'}")
+            advice = f"available: {', '.join(self.leaders) or 'none'}"
+            raise NoRoute(f"found no running replica group {unknown}", advice=advice)
 
     async def spread(
         self, queues: int | None, groups: Sequence[str] = (), cluster: str | None = None

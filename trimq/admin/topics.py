@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -25,6 +25,7 @@ from trimq.plural import plural
 from trimq.wire.body import catalog
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS
 from trimq.wire.body.route import TopicList, TopicRouteData
 from trimq.wire.body.stats import BrokerStatsData, TopicOffset, TopicStatsTable, TopicTotals
 from trimq.wire.body.topic_config import (
@@ -496,7 +497,9 @@ class TopicAdmin(AdminBase):
         Lowering `write_queues` first lets consumers drain the other queues before they are removed.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
-        wanted = {key[1:]: value if key[:1] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
+        unset = defaultdict(lambda: "off", {WINDOW: f"{WINDOW_DEFAULT_MS // 60_000}m"})
+        parts = (edit.partition("=") for edit in edits)
+        wanted = {key[1:]: value if key[:1] == "+" else unset[key[1:]] for key, _, value in parts}
 
         async def update(target: str) -> Changes:
             config = (await topic_table(self.session, target)).topicConfigTable.get(name)
@@ -513,7 +516,7 @@ class TopicAdmin(AdminBase):
             await put_config(
                 self.session, target, config, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes
             )
-            return changes | {key: (config.attributes.get(key, "off"), value) for key, value in wanted.items()}
+            return changes | {key: (config.attributes.get(key, unset[key]), value) for key, value in wanted.items()}
 
         targets = await leaders(self.session, cluster, broker, topic=name)
         if not broker and (route := await self.session.route(name)) is not None:
@@ -659,7 +662,7 @@ def topic_attributes(
 
 def _limits(age: str | None, queue_size: str | None) -> dict[str, str]:
     limits = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
-    if any("," in value for value in limits.values()):  # it would start another attribute
+    if any(not isinstance(each, str) or "," in each for each in limits.values()):  # a comma starts another attribute
         raise BadRequest(_LIMITS_EXPECTED)
     return limits
 

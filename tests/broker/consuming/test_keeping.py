@@ -195,6 +195,8 @@ async def test_a_limit_cannot_be_combined_with_it(sim):
         await mq.admin.create_topic("jobs", until_done=True)
         with pytest.raises(TrimqError, match="cannot be kept until done and have an age"):
             await mq.admin.set_retention("jobs", age="1s")
+        with pytest.raises(TrimqError, match="an age such as 2d"):
+            await mq.admin.set_retention("jobs", age=60)
         assert (await mq.admin.topic_info("jobs")).retention.until_done
 
 
