@@ -62,7 +62,10 @@ def copied_settings(admission: Admission, name: str, settings: Mapping[str, Scal
 
 
 def deletion_ops(tables: Tables, name: str, *, drop_offsets: bool) -> list[Op]:
-    """Return the ops that delete a consumer group and its pop retry topics, or the offsets that it has left."""
+    """Return the ops that delete a consumer group and its pop retry topics, or the offsets that it has left.
+
+    With the offsets, its own retry topic goes too if another group could take it for a legacy one.
+    """
     own = deletions_with_offsets(tables, name) if drop_offsets else []
     if (group := tables.groups.get(name)) is not None:
         return [*own, *deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]

@@ -141,7 +141,7 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
 def is_legacy_retry(tables: Tables, record: Record) -> bool:
     """Return whether a record in `%RETRY%group_topic` is a pop retry, and not a retry of a group `group_topic`.
 
-    Such a group counts until its offsets are deleted. Its retries name their origin, and legacy ones do not.
+    Such a group counts until its offsets are deleted. Until then, a record that names its origin is taken for its own.
     """
     if tables.groups.offsets_id(named_owner(record.topic.decode()).group) is None:
         return tables.topics.get(record.topic) is not None  # it may have gone with the group since the read
