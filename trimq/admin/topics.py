@@ -662,7 +662,8 @@ def topic_attributes(
 
 def _limits(age: str | None, queue_size: str | None) -> dict[str, str]:
     limits = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
-    if any(not isinstance(each, str) or "," in each for each in limits.values()):  # a comma starts another attribute
+    given: list[object] = [*limits.values()]
+    if any(not isinstance(each, str) or "," in each for each in given):  # a comma starts another attribute
         raise BadRequest(_LIMITS_EXPECTED)
     return limits
 
