@@ -16,12 +16,18 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from broker.metadata.ops import ControlError, decode_payload
+from broker.metadata.timers import TimerCancel
+from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
+from broker.store.key_index import TIMER_TOPIC
 from raft.codec import CodecError
+from trimq.message.record import iter_records
 
 if TYPE_CHECKING:
     from broker.replication.forwarding import Forwarder
@@ -41,6 +47,9 @@ _POLL_S: Final = 1.0
 _PROBE_TIMEOUT_S: Final = 2.0
 _READ_BYTES: Final = 1 << 20
 
+_Place = tuple[bytes, int, int]
+"""A topic, a queue and an offset."""
+
 
 async def delete_copy_of(commit_log: CommitLog, fs: FileSystem) -> None:
     """Delete what was saved from this very log, because it becomes the group's. Raises OSError."""
@@ -57,6 +66,13 @@ async def _saved_files(fs: FileSystem) -> dict[str, int]:
     except FileNotFoundError:
         names = []
     return {f"{DIRECTORY}/{name}": int(found[2]) for name in names if (found := _NAME.fullmatch(name))}
+
+
+def _without(records: bytes, places: set[_Place]) -> tuple[bytes, int]:
+    """Return the records that are not at these places, and the number of those that are."""
+    heads = list(iter_records(records))
+    kept = [it for it in heads if (it.topic, it.queue_id, it.queue_offset) not in places]
+    return b"".join(records[it.at : it.at + it.size] for it in kept), len(heads) - len(kept)
 
 
 class DivergedMessages:
@@ -115,8 +131,9 @@ class DivergedMessages:
             return True
 
     async def save_after(self, index: int) -> None:
-        """Durably save the messages of the entries after `index`. Raises OSError or StoreError."""
+        """Durably save the messages of the entries after `index`, unless recalled. Raises OSError or StoreError."""
         fs, last = self._fs, self._log.last
+        recalled = await self._recalled(index, last.index)
         await fs.mkdir(DIRECTORY)
         temporary = f"{DIRECTORY}/saving.tmp"
         file = await fs.open(temporary, create=True)
@@ -126,9 +143,12 @@ class DivergedMessages:
             while index < last.index:
                 entries = await self._log.read(index + 1, _READ_BYTES)
                 records = b"".join(entry.records for entry in entries)
+                count += sum(entry.record_count for entry in entries)
+                if recalled:
+                    records, dropped = _without(records, recalled)
+                    count -= dropped
                 await file.write(size, [records], sync=False)
                 size += len(records)
-                count += sum(entry.record_count for entry in entries)
                 index = entries[-1].index
             await file.sync()
         finally:
@@ -147,6 +167,19 @@ class DivergedMessages:
         else:
             await fs.unlink(temporary)
         self._saved = True
+
+    async def _recalled(self, index: int, last: int) -> set[_Place]:
+        """Return the timed messages that the entries after `index` recall."""
+        found: set[_Place] = set()
+        while index < last:
+            for entry in await self._log.read(index + 1, _READ_BYTES):
+                index = entry.index
+                if entry.kind != EntryKind.MEMBERSHIP and entry.control:
+                    with suppress(ControlError):  # the messages must be saved regardless
+                        cancels = (op for op in decode_payload(entry.control)[1] if isinstance(op, TimerCancel))
+                        found.update((TIMER_TOPIC, op.queue, op.offset) for op in cancels)
+            await trio.lowlevel.checkpoint()
+        return found
 
     async def _list(self) -> None:
         async with self._saving:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import random
 from base64 import b64decode
+from contextlib import asynccontextmanager
+from datetime import timedelta
 from itertools import permutations
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import open_user
 from tests.cli.site import Site, open_site
 from tests.replication.raft_cluster import bring_back, copy_of
+from trimq.admin.placement import Placement
 from trimq.message.record import unpack_records
 
 pytestmark = pytest.mark.trio
@@ -180,3 +183,77 @@ async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clo
         ((path, _),) = master.replica().replicator.status().diverged
         saved = unpack_records(await read_whole(cluster.world.disk("n0/broker-a"), path))
         assert [bytes(record.body) for record in saved] == [b"alone 1", b"alone 2"]
+
+
+@asynccontextmanager
+async def lost(site, file):
+    """Make broker-a lose what is sent in the block, and copy the saved messages to `file`."""
+    await trio.sleep(2)
+    witness = await site.a.ready()
+    restored, absent = site.a.followers()
+    disk = site.world.disk(f"n{restored.number}/broker-a")
+    backup = copy_of(disk)
+    await absent.kill()
+    async with site.connect() as mq, mq.producer("p", check=lambda _: None) as producer:
+        yield producer
+    await witness.kill()
+    await restored.kill()
+    bring_back(disk, backup)
+    await restored.start()
+    await absent.start()
+    await site.a.ready()
+    await witness.start()
+    await trio.sleep(5)
+    await site.succeed(f"broker trust-log broker-a n{witness.number} --accept-loss")
+    await trio.sleep(10)
+    ((path, count),) = witness.replica().replicator.status().diverged
+    saved = await read_whole(site.world.disk(f"n{witness.number}/broker-a"), path)
+    assert len(unpack_records(saved)) == count
+    await trio.Path(file).write_bytes(saved)
+
+
+async def stored(site, topic):
+    async with site.connect() as mq, mq.pull() as reader:
+        return sorted([message.text async for message in reader.iterate(topic)])
+
+
+@pytest.mark.parametrize("kind", ["plain", "logical", "moved"])
+async def test_each_kind_of_message_is_resent_once(monkeypatch, autojump_clock, tmp_path, kind):
+    async def place(group):
+        async with site.connect() as mq:
+            await (await Placement.of(mq.admin.session, "pay")).change({0: group})
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await (site.succeed("topic create pay -q 1 -b broker-a") if kind == "plain" else place("broker-a"))
+        async with lost(site, file := tmp_path / "saved") as producer:
+            await producer.send(trimq.Message.of("pay", "now"))
+            await producer.send(trimq.Message.of("pay", "level", delay_level=1))
+            for body, seconds in ("due", 1), ("pending", 60), ("recalled", 60):
+                receipt = await producer.send(trimq.Message.of("pay", body, delay=timedelta(seconds=seconds)))
+            await producer.recall(receipt)
+            async with producer.transaction(trimq.Message.of("pay", "committed")):
+                pass
+            await trio.sleep(3)
+        if kind == "moved":
+            await place("broker-b")
+        assert "5 messages resent" in await site.succeed(f"broker diverged resend {file} -b broker-a")
+        assert await stored(site, "pay") == ["committed", "due", "level", "now"]
+        await trio.sleep(60)
+        assert await stored(site, "pay") == ["committed", "due", "level", "now", "pending"]
+
+
+async def test_rejected_messages_stop_no_others_and_can_be_resent_alone(monkeypatch, autojump_clock, tmp_path):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        for topic in "good", "bad":
+            await site.succeed(f"topic create {topic} -q 1 -b broker-a")
+        async with lost(site, file := tmp_path / "saved") as producer:
+            for number, topic in enumerate(["good", "bad"] * 2):
+                await producer.send(trimq.Message.of(topic, str(number)))
+        await site.succeed("topic update bad --permission read")
+        result = await site.run(f"broker diverged resend {file} -b broker-a")
+        assert result.exit_code == 1
+        assert f"resend only {file}.unsent" in result.output
+        assert await stored(site, "good") == ["0", "2"]
+        await site.succeed("topic update bad --permission read-write")
+        await site.succeed(f"broker diverged resend {file}.unsent -b broker-a")
+        assert (await stored(site, "good"), await stored(site, "bad")) == (["0", "2"], ["1", "3"])

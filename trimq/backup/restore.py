@@ -167,11 +167,8 @@ class QueueCopier:
         self.compacted = compacted
         self.queue = queue
 
-    async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
-        """Store records and return their offsets. With `delayed`, they are stored as pending delayed messages.
-
-        Raises `BadRequest` for the first record that is rejected, and `SendUnknown` on a timeout.
-        """
+    async def send(self, records: Sequence[Record], *, delayed: bool = False) -> list[trimq.Receipt | TrimqError]:
+        """Like `put`, but return the outcome of each record."""
         messages = []
         for record in records:
             properties = properties_for(record.properties, self.queue.topic)
@@ -186,9 +183,16 @@ class QueueCopier:
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
             messages.append((message, _text(properties, message.id), self.queue))
-        sent: list[trimq.Receipt | TrimqError] = [SendUnknown("timed out waiting for a response")] * len(records)
         with anyio.move_on_after(PATIENCE_S):
-            sent = await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED))
+            return await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED))
+        return [SendUnknown("timed out waiting for a response")] * len(records)
+
+    async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
+        """Store records and return their offsets. With `delayed`, they are stored as pending delayed messages.
+
+        Raises `BadRequest` for the first record that is rejected, and `SendUnknown` on a timeout.
+        """
+        sent = await self.send(records, delayed=delayed)
         for number, (receipt, record) in enumerate(zip(sent, records, strict=True)):
             if isinstance(receipt, TrimqError):
                 if not record.body and "NullPointerException" in receipt.message:

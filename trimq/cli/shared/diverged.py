@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,7 @@ import click
 from trimq.admin.times import utc
 from trimq.cli.output import echo, fail, print_json, print_table, with_client
 from trimq.errors import RecordError
+from trimq.platform import open_private
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -73,11 +74,31 @@ def resend(namesrv: str, file: Path, group: str, as_json: bool) -> None:
     from trimq.backup import diverged
 
     records = _read(file)
-    resent = with_client(namesrv, lambda mq: diverged.resend(mq, records, group))
-    skipped = len(records) - resent
+    result = with_client(namesrv, lambda mq: diverged.resend(mq, records, group))
     if as_json:
-        print_json({"resent": resent, "skipped": skipped})
+        print_json({"resent": result.stored, "skipped": result.skipped, "unsent": len(result.unsent)})
     else:
-        echo(f"{plural(resent, 'message')} resent")
-    if skipped:
-        fail(f"skipped {plural(skipped, 'record')} of retries, transactions or other system topics: see diverged list")
+        echo(f"{plural(result.stored, 'message')} resent")
+    problems = []
+    if result.skipped:
+        count = plural(result.skipped, "record")
+        problems.append(f"skipped {count} of retries, transactions or other system topics: see diverged list")
+    if result.unsent:
+        advice = _save_unsent(file, [record for record, _ in result.unsent])
+        problems.append(f"{plural(len(result.unsent), 'message')} failed: {result.unsent[0][1].message} ({advice})")
+    if problems:
+        fail("; ".join(problems))
+
+
+def _save_unsent(file: Path, records: Sequence[Record]) -> str:
+    """Write the records to a file of their own, and return what to do next."""
+    from trimq.message.record import iter_records
+
+    rest, positions = file.with_name(f"{file.name}.unsent"), {record.position for record in records}
+    try:
+        data = file.read_bytes()
+        with open(rest, "wb", opener=open_private) as out:
+            out.writelines(data[it.at : it.at + it.size] for it in iter_records(data) if it.position in positions)
+    except OSError as error:
+        return f"cannot save them: {error}. Another run stores the others again"
+    return f"fix the cause, and resend only {rest}"
