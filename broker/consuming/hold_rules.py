@@ -6,6 +6,7 @@
   read. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
 - A *release* stores the same, and frees the queue.
 - A change that arrives after its consumer's release or refusal does not acquire the queue, since nobody would read it.
+  Only the leader that has seen the release or refusal can tell.
 
 The first crash puts the queue's messages on probation. A crash on probation makes suspects of those in the window, and
 a crash while a suspect runs counts as an attempt of that message. `trimq.client.crash_guard` is the consumer's side.
@@ -35,7 +36,7 @@ class QueueFacts(NamedTuple):
     is_in_ordered_pop: bool
     """Whether a member that pops in order may be processing a message of the queue."""
     may_lower: bool
-    """Whether the requester made the latest pull, which allows it to commit a lower offset."""
+    """Whether the requester may commit a lower offset: it made the latest pull, and no release came after that."""
     is_overtaken: bool
     """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
 

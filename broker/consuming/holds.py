@@ -168,6 +168,7 @@ class QueueHolds(Component):
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)
             if decision.result.status == "released":
+                self._commits.released(place)
                 self._cursors.wake(gid, key)  # a pop is served after this entry is in the view
             self._note_end((gid, key, body.token), change, decision)
             results.append(self._result(change, decision, gid, key))
@@ -218,7 +219,7 @@ class QueueHolds(Component):
             fenced=self._admission.moved_to(body.consumerGroup, key) is not None,
             holder_is_alive=hold is not None and is_member and not (is_silent or hold.is_abandoned),
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
-            may_lower=self._commits.pulled_last(body.consumerGroup, change.mq.topic, change.mq.queueId, peer),
+            may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
         )
 

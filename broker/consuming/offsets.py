@@ -67,6 +67,8 @@ class _Puller:
     """The offset of its first pull."""
     given: int = 0
     """The offset after the messages that were delivered on this connection."""
+    may_lower: bool = True
+    """False from a release of the queue's hold until the next pull. A member that pops may have gone on meanwhile."""
 
 
 class OffsetCommits(Component):
@@ -128,7 +130,7 @@ class OffsetCommits(Component):
             header.topic,
             header.queue_id,
             header.commit_offset,
-            newest_puller=newest_puller,
+            newest_puller=self.may_lower(key, header.origin or reply.peer),
             forced=header.set_back,
             response=None if request.is_oneway else later(request, reply, success(request)),
         )
@@ -139,6 +141,15 @@ class OffsetCommits(Component):
         """Return whether this connection made the consumer group's latest pull of a queue."""
         newest = self._newest.get((group, topic, queue))
         return newest is not None and newest.peer == peer
+
+    def may_lower(self, place: tuple[str, str, int], peer: str) -> bool:
+        """Return whether this connection may commit a lower offset."""
+        return self.pulled_last(*place, peer) and self._newest[place].may_lower
+
+    def released(self, place: tuple[str, str, int]) -> None:
+        """Record that a queue's holder has stored its final offset."""
+        if (newest := self._newest.get(place)) is not None:
+            newest.may_lower = False
 
     def rewind_unknown(self, place: tuple[str, str, int], offset: int, peer: str) -> None:
         """Call `RecoveryRewind.rewind_unknown` for a connection's commit."""
@@ -235,6 +246,8 @@ class OffsetCommits(Component):
             self._newest[key] = _Puller(peer, header.queue_offset)
             if self._is_member(header):
                 self._commit(header, reply, header.queue_offset, first_poll=True)
+        else:
+            newest.may_lower = True
         if self._admission.fenced:
             self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if _has_commit(header):

@@ -496,3 +496,23 @@ async def test_a_paused_consumer_stays_paused_in_the_queues_that_it_gains(sim):
         paused.consumer.resume()
         assert await sim.until(lambda: jobs.finished == once(range(4)), 3)
         await paused.stop()
+
+
+@ORDERED
+@one_node
+async def test_the_late_commit_of_a_member_that_has_left_does_not_undo_pops(sim, ordered):
+    jobs = Jobs()
+    async with sim.client() as mq:
+        await one_queue(mq, 3)
+        pushing = await Workers(sim, jobs).start(5)
+        await trio.sleep(2)
+        sim.net.partition(sim.nodes[0].ip, pushing.host)  # only the responses
+        sim.nursery.start_soon(pushing.stop)
+        await trio.sleep(0.1)
+        await fill(mq, range(3, 23))
+        popping = await Workers(sim, jobs, kind="pop", ordered=ordered).start(2)
+        await trio.sleep(7)
+        sim.net.heal()
+        await trio.sleep(40)
+        assert jobs.finished == once(range(23))
+        await popping.stop()
