@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import asdict
-from operator import attrgetter
 
 import msgspec
 
@@ -30,6 +29,7 @@ from trimq.admin.session import if_supported
 from trimq.backup.cluster import AT_ONCE, BrokerLayout, replica_groups_of
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError
+from trimq.message import properties
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import ACCOUNT, TOPIC, AccountRecord, CatalogEntry, combine
@@ -221,7 +221,10 @@ async def warn_of_stale_schedules(
     mq: trimq.Client, copied: Collection[tuple[str, str]], schedules: Sequence[SavedSchedule]
 ) -> None:
     """Warn of the schedules that count as `copied`, by topic and name, and that now differ from `schedules`."""
-    definition = attrgetter("cron", "zone", "properties", "flag", "body")
+
+    def definition(schedule: SavedSchedule) -> object:
+        return schedule.cron, schedule.zone, properties.parse(schedule.properties), schedule.flag, schedule.body
+
     current = {(each.topic, each.name): definition(each) for each in schedules}
     topics = {topic for topic, _ in copied}
     for group in await replica_groups_of(mq, LOGICAL_GROUP) if copied else ():
