@@ -257,3 +257,19 @@ async def test_rejected_messages_stop_no_others_and_can_be_resent_alone(monkeypa
         await site.succeed("topic update bad --permission read-write")
         await site.succeed(f"broker diverged resend {file}.unsent -b broker-a")
         assert (await stored(site, "good"), await stored(site, "bad")) == (["0", "2"], ["1", "3"])
+
+
+async def test_a_resend_keeps_the_newer_values_of_a_compacted_topic(monkeypatch, autojump_clock, tmp_path):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.succeed("topic create prices -q 2 -b broker-a --compacted")
+        async with lost(site, file := tmp_path / "saved") as producer:
+            for number, key in enumerate(["kept", "changed", "deleted", "kept"]):
+                await producer.send(trimq.Message.of("prices", str(number), keys=[key]))
+        async with site.connect() as mq, mq.table("prices") as prices:
+            await prices.put("changed", "new")
+            await prices.delete("deleted")
+        assert "does not exist" in (await site.run(f"broker diverged resend {file} -b broker-x")).output
+        result = json.loads(await site.succeed(f"broker diverged resend {file} -b broker-a --json"))
+        assert result == {"resent": 2, "skipped": 0, "outdated": 2, "unsent": 0}
+        async with site.connect() as mq, mq.table("prices") as prices:
+            assert prices.copy() == {"kept": b"3", "changed": b"new"}

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 
 from trimq.admin.waiting import LEVELS_TOPIC, destination
 from trimq.backup.identity import unique_id
-from trimq.backup.restore import open_copy_producers
+from trimq.backup.restore import CopyProducers, open_copy_producers
 from trimq.client.client import Client
 from trimq.client.model import Queue
 from trimq.errors import NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message import names, properties
+from trimq.message.imports import first_stored_ms
 from trimq.message.record import Record
 
 __all__ = ["Resent", "resend"]
@@ -28,28 +29,83 @@ class Resent:
     stored: int = 0
     skipped: int = 0
     """The number of records that clients cannot send."""
+    outdated: int = 0
+    """The number of those whose keys have newer values in a compacted topic."""
     unsent: list[tuple[Record, TrimqError]] = field(default_factory=list)
 
 
 async def resend(mq: Client, records: Sequence[Record], group: str) -> Resent:
     """Store records in their queues of a replica group. A rejected one does not stop the others, but an outage does."""
-    result, outage = Resent(), None
+    cluster = await mq.admin.cluster()
+    if group not in (known := [each.name for each in cluster.groups] + [each.name for each in cluster.missing]):
+        raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
     async with open_copy_producers(mq) as producers:
+        sender = _Sender(mq, producers)
         for target, run in groupby(_last_stages(records), partial(_target, group=group)):
             batch = list(run)
             if target is None:
-                result.skipped += len(batch)
-            elif outage is not None:
-                result.unsent += [(record, outage) for record in batch]
-            else:
-                outcomes = await producers.copier(await _routed(mq, target[0])).send(batch, delayed=target[1])
-                failed = [
-                    (record, it) for record, it in zip(batch, outcomes, strict=True) if isinstance(it, TrimqError)
-                ]
-                result.stored += len(batch) - len(failed)
-                result.unsent += failed
-                outage = next((error for _, error in failed if isinstance(error, NotStored | SendUnknown)), None)
-    return result
+                sender.result.skipped += len(batch)
+                continue
+            queue, delayed = target
+            if mq.instance.routes.known(queue.topic) is None:  # each message of a batch would wait for a missing topic
+                await sender.send([batch.pop(0)], queue, delayed=delayed)
+            await sender.send(batch, queue, delayed=delayed)
+    return sender.result
+
+
+class _Sender:
+    def __init__(self, mq: Client, producers: CopyProducers) -> None:
+        self.result = Resent()
+        self._mq = mq
+        self._producers = producers
+        self._outage: TrimqError | None = None
+        self._unusable: dict[Queue, TrimqError] = {}
+        self._written_ms: dict[str, dict[str, int]] = {}
+        """For each compacted topic, when each key was last written before this run."""
+
+    async def send(self, records: list[Record], queue: Queue, *, delayed: bool) -> None:
+        if (error := self._outage or self._unusable.get(queue)) is None:
+            try:
+                await self._store(records, queue, delayed=delayed)
+                return
+            except TrimqError as failure:
+                error = self._unusable[queue] = failure
+        self.result.unsent += [(record, error) for record in records]
+
+    async def _store(self, records: list[Record], queue: Queue, *, delayed: bool) -> None:
+        """Raises `TrimqError` only before it sends."""
+        routes = self._mq.instance.routes
+        route = routes.known(queue.topic) or await routes.refresh(queue.topic)
+        target = Queue(queue.topic, names.LOGICAL_GROUP, queue.id) if route is not None and route.owners else queue
+        compacted = route is not None and route.compacted and not delayed
+        current = await self._current(records, queue.topic) if compacted else records
+        outcomes = await self._producers.copier(target, compacted=compacted).send(current, delayed=delayed)
+        self.result.outdated += len(records) - len(current)
+        for record, outcome in zip(current, outcomes, strict=True):
+            if not isinstance(outcome, TrimqError):
+                self.result.stored += 1
+                continue
+            self.result.unsent.append((record, outcome))
+            if isinstance(outcome, NotStored | SendUnknown):
+                self._outage = outcome
+            elif isinstance(outcome, NoRoute):  # each further attempt would wait for the route again
+                self._unusable[queue] = outcome
+
+    async def _current(self, records: list[Record], topic: str) -> list[Record]:
+        """Return the records of a compacted topic that would not replace a newer value."""
+        if topic not in self._written_ms:
+            written: dict[str, int] = {}
+            async with self._mq.pull() as reader:
+                async for message in reader.iterate(topic):
+                    key, at_ms = _version(message.all_properties, message.stored_ms)
+                    written[key] = max(at_ms, written.get(key, 0))
+            self._written_ms[topic] = written
+        versions = ((record, *_version(properties.parse(record.properties), record.store_ms)) for record in records)
+        return [record for record, key, at_ms in versions if at_ms >= self._written_ms[topic].get(key, 0)]
+
+
+def _version(found: Mapping[str, str], stored_ms: int) -> tuple[str, int]:
+    return found.get("KEYS", ""), first_stored_ms(found, stored_ms)
 
 
 def _last_stages(records: Sequence[Record]) -> list[Record]:
@@ -72,13 +128,3 @@ def _target(record: Record, group: str) -> tuple[Queue, bool] | None:
     delayed = record.topic in _DELAYED
     queue = destination(record, group) if delayed else Queue(record.topic.decode(), group, record.queue_id)
     return None if names.is_reserved(queue.topic) or names.is_derived(queue.topic) else (queue, delayed)
-
-
-async def _routed(mq: Client, queue: Queue) -> Queue:
-    """Return the name of a stored queue in its topic's route. A logical queue may have moved since."""
-    routes = mq.instance.routes
-    try:
-        route = routes.known(queue.topic) or await routes.refresh(queue.topic)
-    except NoRoute:
-        return queue  # the send reports it
-    return Queue(queue.topic, names.LOGICAL_GROUP, queue.id) if route is not None and route.owners else queue

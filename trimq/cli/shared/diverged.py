@@ -76,9 +76,12 @@ def resend(namesrv: str, file: Path, group: str, as_json: bool) -> None:
     records = _read(file)
     result = with_client(namesrv, lambda mq: diverged.resend(mq, records, group))
     if as_json:
-        print_json({"resent": result.stored, "skipped": result.skipped, "unsent": len(result.unsent)})
+        left = {"skipped": result.skipped, "outdated": result.outdated, "unsent": len(result.unsent)}
+        print_json({"resent": result.stored, **left})
     else:
         echo(f"{plural(result.stored, 'message')} resent")
+        if result.outdated:
+            echo(f"{plural(result.outdated, 'message')} of compacted topics left out: their keys have newer values")
     problems = []
     if result.skipped:
         count = plural(result.skipped, "record")
