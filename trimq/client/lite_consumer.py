@@ -7,7 +7,7 @@ that the other groups gave it. It has no effect if another consumer's takeover i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import partial
@@ -44,6 +44,8 @@ SYNC_S: Final = 30.0
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
 TAKEOVERS_AT_ONCE: Final = 256
+SKEW_MS: Final = 1_000
+"""Clocks may differ by this much. It takes longer for a replica group to go down and miss the next takeover."""
 
 
 class _LitePopApi(PopApi):
@@ -231,8 +233,20 @@ class LiteConsumer(PopConsumer):
             raise refusal(responses[min(responses)], min(responses))
         route = self._instance.routes.known(self._parent)
         down = [group for group in missed() if route is None or route.group(group) is None]
-        times = [response.ext.get(TAKEN_MS, "") for response in responses.values()]
-        return applied(), down, max((int(time) for time in times if time.isdecimal()), default=0)
+        return applied(), down, await self._agree_on_time(change.liteTopicSet, responses)
+
+    async def _agree_on_time(self, names: list[str], responses: Mapping[str, Command]) -> int:
+        """Return the latest time that a replica group has given a takeover, and tell those that are far behind it.
+
+        The next takeover must get a later time from them, even if the group whose clock is ahead is down then.
+        """
+        texts = {group: response.ext.get(TAKEN_MS, "") for group, response in responses.items()}
+        times = {group: int(text) for group, text in texts.items() if text.isdecimal()}
+        latest = max(times.values(), default=0)
+        if names and (behind := [group for group, time in times.items() if time < latest - SKEW_MS]):
+            change = replace(self._request("PARTIAL_ADD", names), takenMs=latest, onlyTime=True)
+            await map_concurrently(partial(self._send, [change]), behind, most=GROUPS_AT_ONCE)
+        return latest
 
     async def _refresh_route(self) -> None:
         with suppress(NoRoute):  # without a name server, the cached route serves

@@ -302,7 +302,7 @@ class LiteGroup:
         """
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member, taken_ms, left = self.members.seen(change.clientId), 0, list[str]()
-        if change.action == "PARTIAL_ADD":
+        if change.action == "PARTIAL_ADD" and not change.onlyTime:
             self._check_quota(member, peer, names.union(change.intended or ()) - member.names)
             option, sought = self._seek_of(change, names)
             if sought:
@@ -322,6 +322,8 @@ class LiteGroup:
                 await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
                 await self._in_slices(sorted(new), partial(self._restore, change.clientId))
             else:
+                if change.onlyTime:
+                    names &= member.names
                 self._check_quota(member, peer, names - member.names)
                 taken_ms = await self._add(change, sorted(names))
         if left and settings.rewind_on_unsubscribe:

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from tests.spec.catalog import Machine
 from trimq import Start
 from trimq.errors import NoRoute
 from trimq.message.lite import REWIND_ON_UNSUBSCRIBE, SUBSCRIPTION_MODEL
@@ -167,3 +168,27 @@ async def test_a_replica_group_that_has_deleted_the_parent_does_not_fail_a_chang
             await chats.subscribe("a")
             await operator.send("chats", "hello", lite_topic="a")
             assert [message.body for message in await chats.receive(wait=5)] == [b"hello"]
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, groups=1, broker=SETTINGS.broker))
+async def test_the_later_takeover_stands_although_the_missing_replica_group_has_a_fast_clock(sim):
+    await sim.nodes.pop().kill()
+    sim.nodes[:] = _, fast = Machine(sim, 0), Machine(sim, 1)
+    fast.clock.jump_ms = 60_000
+    for node in sim.nodes:
+        await node.boot()
+    await trio.sleep(1)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("chats", lite=True)
+        for (replica,) in (node.replicas() for node in sim.nodes):
+            await replica.admission.apply(replica.admission.group_ops("web", {SUBSCRIPTION_MODEL: "Exclusive"}))
+        async with mq.lite("chats", group="web", lite_topics=["a"]) as earlier, mq.lite("chats", group="web") as later:
+            await fast.kill()
+            await trio.sleep(40)
+            await later.subscribe("a")
+            await fast.boot()
+            assert await later.receive(wait=45) == await earlier.receive(wait=70) == []
+            await mq.send("chats", "new", lite_topic="a")
+            assert [message.text for message in await later.receive(wait=70)] == ["new"]
+            assert await later.receive(wait=1) == []
+            assert (earlier.lite_topics, later.lite_topics) == (set(), {"a"})
