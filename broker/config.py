@@ -32,7 +32,7 @@ from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
 from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
-from trimq.security_keys import TLS_DISABLED, Protection, check_ignored, check_tls, is_off
+from trimq.security_keys import TLS_DISABLED, TLS_OPTIONAL, Protection, check_ignored, check_tls, is_off
 from trimq.typed_text import Settings, read_settings, real_path
 from trimq.typed_values import ConfigError, InvalidValue, Parser, address, known_key, milliseconds, nearest, parts
 from trimq.wire.signature import Credentials, account
@@ -811,6 +811,8 @@ def _overridden(config: BrokerConfig, provided: Protection) -> list[str]:
         notices.append("no effect: aclFile (it requires aclEnable=true)")
     if provided.tls_disabled and (config.tls_certificate or config.tls_key or config.tls_authority):
         notices.append(TLS_DISABLED)
+    if provided.can_avoid_certificate:
+        notices.append(TLS_OPTIONAL)
     first, inner = config.first_account, config.inner_account
     if first is not None and inner is not None and first.user == inner.user and first != inner:
         notices.append(

@@ -25,7 +25,7 @@ from trimq import typed_values as values
 from trimq.remoting.listening import host_of
 from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls, dialing
-from trimq.security_keys import TLS_DISABLED, Protection, check_ignored, check_tls
+from trimq.security_keys import TLS_DISABLED, TLS_OPTIONAL, Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
 from trimq.typed_values import ConfigError, InvalidValue, Parser, parts
 from trimq.wire.command import decode, encode
@@ -218,6 +218,8 @@ def _parsed(settings: Settings, base: NamesrvConfig | None) -> tuple[NamesrvConf
     )
     if provided.tls_disabled and any(paths):
         notices.append(TLS_DISABLED)
+    if provided.can_avoid_certificate:
+        notices.append(TLS_OPTIONAL)
     for key, text in settings.items():
         if values.known_key(key, KEYS) is None:
             check_ignored(key, text, KEYS, provided)

@@ -14,9 +14,10 @@ from typing import Final
 from trimq.remoting.tls import ServerTls
 from trimq.typed_values import ConfigError, nearest, plain
 
-__all__ = ["TLS_DISABLED", "Protection", "check_ignored", "check_tls", "is_off"]
+__all__ = ["TLS_DISABLED", "TLS_OPTIONAL", "Protection", "check_ignored", "check_tls", "is_off"]
 
 TLS_DISABLED: Final = "no effect: the paths in tls.server.* (tls.server.mode is disabled)"
+TLS_OPTIONAL: Final = "tls.server.trustCertPath keeps out no client that uses plain text: set tls.server.mode=enforcing"
 
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _SUBJECT: Final = re.compile(
@@ -53,6 +54,11 @@ class Protection:
     imports_accounts: bool = False
     verifies_servers: bool | None = None
     """Whether it verifies other servers' certificates, or None if it connects to no other server."""
+
+    @property
+    def can_avoid_certificate(self) -> bool:
+        """Whether TLS clients need a certificate, but a client can connect without TLS."""
+        return self.tls is not None and bool(self.tls.authority) and not self.tls.required
 
 
 def is_off(value: str) -> bool:

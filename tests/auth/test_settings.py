@@ -99,6 +99,14 @@ def test_a_security_setting_that_needs_no_extra_support_is_accepted(text: str) -
     assert namesrv.config.parse(text)[1]
 
 
+@pytest.mark.parametrize(
+    ("text", "warns"), [(MUTUAL, True), (f"{MUTUAL}tls.server.mode=enforcing", False), (CERTIFICATE, False)]
+)
+def test_client_certificates_that_plain_text_avoids_cause_a_warning(text: str, warns: bool) -> None:
+    for notices in parse_settings(read_properties(text)).notices, namesrv.config.parse(text)[1]:
+        assert any("plain text" in notice for notice in notices) == warns
+
+
 def test_the_settings_of_rocketmqs_acl_2_start_a_broker() -> None:
     package = "org.apache.rocketmq.auth.authentication.provider"
     text = f"""authenticationEnabled=true

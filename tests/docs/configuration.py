@@ -152,7 +152,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "tls.server.certPath": "the server's certificate and intermediate certificates, in PEM; reloaded when the file changes",
         "tls.server.keyPath": "its private key, in PEM",
         "tls.server.keyPassword": "the key's password",
-        "tls.server.trustCertPath": "require client certificates from this CA (mutual TLS)",
+        "tls.server.trustCertPath": "require TLS clients to have a certificate from this CA. Only `enforcing` mode keeps plain text out",
         "tls.client.trustCertPath": "use TLS for the broker's own connections to name servers and brokers, and verify them with this CA. If the broker has a certificate, also between replicas",
     },
     "Delays and transactions": {
@@ -203,7 +203,7 @@ NAMESRV: Mapping[str, str] = {
     "tls.server.mode": "as for a broker",
     "tls.server.certPath": "as for a broker",
     "tls.server.keyPath": "as for a broker, but without a password",
-    "tls.server.trustCertPath": "require client certificates from this CA (mutual TLS)",
+    "tls.server.trustCertPath": "require TLS clients to have a certificate from this CA. Only `enforcing` mode keeps plain text out",
     "tls.client.trustCertPath": "use TLS to relay [gRPC calls](grpc.md#the-endpoint) to brokers, and verify them with this CA. Required if the brokers enforce TLS",
 }
 
