@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 
 from trimq.admin.waiting import LEVELS_TOPIC, destination
 from trimq.backup.identity import unique_id
-from trimq.backup.restore import CopyProducers, open_copy_producers
+from trimq.backup.restore import READ_MAX, CopyProducers, open_copy_producers
 from trimq.client.client import Client
 from trimq.client.model import Queue
 from trimq.errors import NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message import names, properties
 from trimq.message.imports import first_stored_ms
-from trimq.message.record import Record
+from trimq.message.record import Record, unpack_records
 
 __all__ = ["Resent", "resend"]
 
@@ -60,8 +60,9 @@ class _Sender:
         self._producers = producers
         self._outage: TrimqError | None = None
         self._unusable: dict[Queue, TrimqError] = {}
-        self._written_ms: dict[str, dict[str, int]] = {}
-        """For each compacted topic, when each key was last written before this run."""
+        self._written_ms: dict[Queue, dict[str, int]] = defaultdict(dict)
+        """For each compacted queue, when each key's value was written, up to the offset in `_scanned`."""
+        self._scanned: dict[Queue, int] = defaultdict(int)
 
     async def send(self, records: list[Record], queue: Queue, *, delayed: bool) -> None:
         if (error := self._outage or self._unusable.get(queue)) is None:
@@ -78,7 +79,7 @@ class _Sender:
         route = routes.known(queue.topic) or await routes.refresh(queue.topic)
         target = Queue(queue.topic, names.LOGICAL_GROUP, queue.id) if route is not None and route.owners else queue
         compacted = route is not None and route.compacted and not delayed
-        current = await self._current(records, queue.topic) if compacted else records
+        current = await self._current(records, queue) if compacted else records
         outcomes = await self._producers.copier(target, compacted=compacted).send(current, delayed=delayed)
         self.result.outdated += len(records) - len(current)
         for record, outcome in zip(current, outcomes, strict=True):
@@ -91,21 +92,24 @@ class _Sender:
             elif isinstance(outcome, NoRoute):  # each further attempt would wait for the route again
                 self._unusable[queue] = outcome
 
-    async def _current(self, records: list[Record], topic: str) -> list[Record]:
-        """Return the records of a compacted topic that would not replace a newer value."""
-        if topic not in self._written_ms:
-            written: dict[str, int] = {}
-            async with self._mq.pull() as reader:
-                async for message in reader.iterate(topic):
-                    key, at_ms = _version(message.all_properties, message.stored_ms)
-                    written[key] = max(at_ms, written.get(key, 0))
-            self._written_ms[topic] = written
-        versions = ((record, *_version(properties.parse(record.properties), record.store_ms)) for record in records)
-        return [record for record, key, at_ms in versions if at_ms >= self._written_ms[topic].get(key, 0)]
+    async def _current(self, records: list[Record], queue: Queue) -> list[Record]:
+        """Return the records that would not replace a newer value in a queue of a compacted topic."""
+        written = self._written_ms[queue]
+        async with self._mq.pull() as reader:
+            _, end = await reader.bounds(queue)
+            while (at := self._scanned[queue]) < end:
+                got = await reader.read_stored(queue, at, max=READ_MAX, wait=0, inspect=True)
+                if got.next_offset <= at:
+                    raise NoRoute(f"cannot read the current values in {queue}")
+                written.update(map(_version, unpack_records(got.body)))
+                self._scanned[queue] = got.next_offset
+        versions = ((record, *_version(record)) for record in records)
+        return [record for record, key, at_ms in versions if at_ms >= written.get(key, 0)]
 
 
-def _version(found: Mapping[str, str], stored_ms: int) -> tuple[str, int]:
-    return found.get("KEYS", ""), first_stored_ms(found, stored_ms)
+def _version(record: Record) -> tuple[str, int]:
+    found = properties.parse(record.properties)
+    return found.get("KEYS", ""), first_stored_ms(found, record.store_ms)
 
 
 def _last_stages(records: Sequence[Record]) -> list[Record]:
