@@ -3,6 +3,9 @@
 Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
 polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, with the time
 that the other groups gave it. It has no effect if another consumer's takeover is more recent.
+
+Each replica group gives a takeover a time, and the consumer repeats it with the latest of them. So all groups choose
+the same one of two concurrent takeovers, in whichever order they got them.
 """
 
 from __future__ import annotations
@@ -44,8 +47,6 @@ SYNC_S: Final = 30.0
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
 TAKEOVERS_AT_ONCE: Final = 256
-SKEW_MS: Final = 1_000
-"""Clocks may differ by this much. It takes longer for a replica group to go down and miss the next takeover."""
 
 
 class _LitePopApi(PopApi):
@@ -142,14 +143,31 @@ class LiteConsumer(PopConsumer):
             if action == "PARTIAL_ADD":
                 await self._check_quotas(names)
             try:
-                reached, down, taken_ms = await self._spread(self._request(action, names, option))
+                times, down = await self._spread(self._request(action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
                     raise group_is_down(*down)
+                taken_ms = max(times.values(), default=0)
+                down += await self._repeat_takeover(names, times, taken_ms)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
+            reached = [group for group in times if group not in down]
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
             self._note_change(action, names, reached, down, taken_ms)
+
+    async def _repeat_takeover(self, names: list[str], times: Mapping[str, int], taken_ms: int) -> list[str]:
+        """Send a takeover again to the replica groups that gave it an earlier time. Return those that miss that."""
+        change, failed = replace(self._request("PARTIAL_ADD", names), takenMs=taken_ms), []
+
+        async def repeat(group: str) -> None:
+            try:
+                await self._send([change], group)
+            except TrimqError:
+                failed.append(group)
+
+        if names and (behind := [group for group, time in times.items() if 0 < time < taken_ms]):
+            await map_concurrently(repeat, behind, most=GROUPS_AT_ONCE)
+        return failed
 
     async def _check_quotas(self, names: list[str]) -> None:
         """Raise if one replica group has no room, before another has moved a lite topic or taken it from its owner."""
@@ -204,8 +222,8 @@ class LiteConsumer(PopConsumer):
         self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 
-    async def _spread(self, change: LiteSubscription) -> tuple[list[str], list[str], int]:
-        """Send a change to the parent's replica groups. Return those that applied it, those that miss it, and its time.
+    async def _spread(self, change: LiteSubscription) -> tuple[dict[str, int], list[str]]:
+        """Send a change to the parent's replica groups. Return its time (or 0) by group, and those that miss it.
 
         The cached route may be outdated, and no route lists a group that is down. So the brokers name the groups that
         need the change. For the others, the whole subscription suffices, which they get before their next pop.
@@ -233,20 +251,8 @@ class LiteConsumer(PopConsumer):
             raise refusal(responses[min(responses)], min(responses))
         route = self._instance.routes.known(self._parent)
         down = [group for group in missed() if route is None or route.group(group) is None]
-        return applied(), down, await self._agree_on_time(change.liteTopicSet, responses)
-
-    async def _agree_on_time(self, names: list[str], responses: Mapping[str, Command]) -> int:
-        """Return the latest time that a replica group has given a takeover, and tell those that are far behind it.
-
-        The next takeover must get a later time from them, even if the group whose clock is ahead is down then.
-        """
-        texts = {group: response.ext.get(TAKEN_MS, "") for group, response in responses.items()}
-        times = {group: int(text) for group, text in texts.items() if text.isdecimal()}
-        latest = max(times.values(), default=0)
-        if names and (behind := [group for group, time in times.items() if time < latest - SKEW_MS]):
-            change = replace(self._request("PARTIAL_ADD", names), takenMs=latest, onlyTime=True)
-            await map_concurrently(partial(self._send, [change]), behind, most=GROUPS_AT_ONCE)
-        return latest
+        times = {group: responses[group].ext.get(TAKEN_MS, "") for group in applied()}
+        return {group: int(time) if time.isdecimal() else 0 for group, time in times.items()}, down
 
     async def _refresh_route(self) -> None:
         with suppress(NoRoute):  # without a name server, the cached route serves

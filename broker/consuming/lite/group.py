@@ -302,7 +302,7 @@ class LiteGroup:
         """
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member, taken_ms, left = self.members.seen(change.clientId), 0, list[str]()
-        if change.action == "PARTIAL_ADD" and not change.onlyTime:
+        if change.action == "PARTIAL_ADD":
             self._check_quota(member, peer, names.union(change.intended or ()) - member.names)
             option, sought = self._seek_of(change, names)
             if sought:
@@ -322,8 +322,6 @@ class LiteGroup:
                 await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
                 await self._in_slices(sorted(new), partial(self._restore, change.clientId))
             else:
-                if change.onlyTime:
-                    names &= member.names
                 self._check_quota(member, peer, names - member.names)
                 taken_ms = await self._add(change, sorted(names))
         if left and settings.rewind_on_unsubscribe:
@@ -356,9 +354,9 @@ class LiteGroup:
         """Add subscriptions. In an exclusive group that is a takeover, and of two takeovers the later one stands."""
         taken_ms = 0
         if self.backlog.settings.exclusive:
-            earlier = {name: self.members.taken_ms(name) async for name in Sliced(names)}
-            taken_ms = change.takenMs or max(self._admission.log_time(), max(earlier.values(), default=0) + 1)
-            names = [name for name, earlier_ms in earlier.items() if earlier_ms < taken_ms]
+            earlier = {name: self.members.takeover(name) async for name in Sliced(names)}
+            taken_ms = change.takenMs or max(self._admission.log_time(), max(earlier.values(), default=(0, ""))[0] + 1)
+            names = [name for name, standing in earlier.items() if standing < (taken_ms, change.clientId)]
         subscribe = partial(self._subscribe, change.clientId, taken_ms=taken_ms)
         option, sought = self._seek_of(change, set(names))
         check = partial(self._check_slice, change.clientId)

@@ -124,11 +124,11 @@ class LiteMembers:
         """Return those of the lite topics that have a subscriber."""
         return set(filter(self._by_name.__contains__, names))
 
-    def taken_ms(self, name: str) -> int:
-        """Return the time of a lite topic's latest takeover that still stands. Without one it is at most 1."""
+    def takeover(self, name: str) -> tuple[int, str]:
+        """Return the time and the client id of a lite topic's standing takeover. Without one, the time is at most 1."""
         rows = self._admission.view.tables.rows
         keys = [(self._gid, name, member.client_id) for member in self.of(name)]
-        return max((rows.get(LITE_SUBSCRIPTIONS, key) or 0 for key in keys), default=0)
+        return max(((rows.get(LITE_SUBSCRIPTIONS, key) or 0, key[2]) for key in keys), default=(0, ""))
 
     def on_ready(self, subqueue: Subqueue, ready: bool) -> None:
         for member in self._by_name.get(subqueue.name, ()):

@@ -192,3 +192,33 @@ async def test_the_later_takeover_stands_although_the_missing_replica_group_has_
             assert [message.text for message in await later.receive(wait=70)] == ["new"]
             assert await later.receive(wait=1) == []
             assert (earlier.lite_topics, later.lite_topics) == (set(), {"a"})
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@simulate(seeds=2, settings=SETTINGS)
+async def test_exactly_one_of_concurrent_takeovers_stands(sim, count):
+    names, got = [f"chat-{number}" for number in range(20)], []
+
+    async def handle(message):
+        got.append(message.lite_topic)
+
+    async def member(task_status):
+        async with sim.client() as own, own.lite("chats", group="web") as consumer:
+            task_status.started(consumer)
+            await consumer.run(handle)
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("chats", lite=True)
+        for replica in sim.nodes[0].replicas():
+            await replica.admission.apply(replica.admission.group_ops("web", {SUBSCRIPTION_MODEL: "Exclusive"}))
+        members = [await nursery.start(member) for _ in range(count)]
+        for name in names:
+            async with trio.open_nursery() as race:
+                for each in members:
+                    race.start_soon(each.subscribe, name)
+        await trio.sleep(70)
+        for name in names:
+            await mq.send("chats", "new", lite_topic=name)
+        await trio.sleep(1)
+        assert sorted(got) == sorted(name for each in members for name in each.lite_topics) == sorted(names)
+        nursery.cancel_scope.cancel()

@@ -51,9 +51,7 @@ class LiteSubscription(Body, frozen=True, kw_only=True):
     liteTopicSet: list[str] = []
     offsetOption: Optional[OffsetOption] = UNSET
     takenMs: Optional[I64] = UNSET
-    """trimq extension: for a takeover that this replica group has missed, the time that another one gave it."""
-    onlyTime: Optional[bool] = UNSET
-    """trimq extension: take nothing over, and only give the client's standing takeovers the later time `takenMs`."""
+    """trimq extension: the time that another replica group has given this takeover."""
     intended: Optional[list[str]] = UNSET
     """trimq extension: lite topics that a later addition will have. They are only checked against the quotas."""
 
