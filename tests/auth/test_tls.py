@@ -97,7 +97,7 @@ async def test_plain_text_is_refused_where_tls_is_required(files: Path) -> None:
 
 
 async def test_client_certificates_are_required_when_an_authority_is_configured(files: Path) -> None:
-    async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address:
+    async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem", "tls.server.mode=enforcing") as address:
         with pytest.raises(TrimqError):
             await requested(address, f"{files}/ca.pem")
         context = client_context(f"{files}/ca.pem")
@@ -109,14 +109,14 @@ async def test_the_environment_can_name_a_client_certificate(files: Path) -> Non
     own = {"TRIMQ_CA": f"{files}/ca.pem", "TRIMQ_CERT": f"{files}/127.0.0.1.pem"}
     with pytest.raises(TrimqError, match="set TRIMQ_KEY"):
         tls_of(None, own)
-    async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address:
+    async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem", "tls.server.mode=enforcing") as address:
         assert await requested(address, tls_of(None, own | {"TRIMQ_KEY": f"{files}/127.0.0.1.key"})) == 0
 
 
 async def test_a_server_presents_its_renewed_certificate_in_outgoing_connections(files: Path, tmp_path: Path) -> None:
     own = [str(shutil.copy(files / "other" / name, tmp_path)) for name in ("127.0.0.1.pem", "127.0.0.1.key")]
     async with (
-        name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address,
+        name_server(files, f"tls.server.trustCertPath={files}/ca.pem", "tls.server.mode=enforcing") as address,
         open_remoting_client(TrioNetwork(), tls=dialing(f"{files}/ca.pem", *own)) as client,
     ):
         with pytest.raises(TrimqError):
