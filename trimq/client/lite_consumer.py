@@ -106,6 +106,8 @@ class LiteConsumer(PopConsumer):
         self._missed: dict[str, dict[str, int]] = {}
         """For each replica group, the lite topics and times of the takeovers that it has missed while it was down."""
         self._changing = anyio.Lock()
+        self._in_change: list[str] = []
+        """The lite topics of the change that is being sent."""
 
     @property
     def lite_topics(self) -> frozenset[str]:
@@ -142,6 +144,7 @@ class LiteConsumer(PopConsumer):
         async with self._changing:
             if action == "PARTIAL_ADD":
                 await self._check_quotas(names)
+            self._in_change = names
             try:
                 times, down = await self._spread(self._request(action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
@@ -151,6 +154,8 @@ class LiteConsumer(PopConsumer):
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
+            finally:
+                self._in_change = []
             reached = [group for group in times if group not in down]
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
             self._note_change(action, names, reached, down, taken_ms)
@@ -208,6 +213,8 @@ class LiteConsumer(PopConsumer):
     def _drop_taken_over(self, group: str, names: set[str]) -> None:
         """Follow a replica group's report, except where it has missed this consumer's own takeover."""
         self._names.difference_update(names.difference(self._missed.get(group, ())))
+        if not names.isdisjoint(self._in_change):  # the report may be older than the change, or newer: ask again
+            self._synced.pop(group, None)
 
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""

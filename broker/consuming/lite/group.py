@@ -376,7 +376,9 @@ class LiteGroup:
         self, member: Member, peer: str, new: set[str], dropped: int = 0, *, takes_over: bool = True
     ) -> None:
         """Refuse a change before its first slice. A client keeps the subscriptions that it had under a higher quota."""
-        count = len(member.names) + len(new) - dropped
+        held = self.members.subscribed(new) if self.backlog.settings.exclusive else set()
+        more = len(new) - dropped - (0 if takes_over else len(held))
+        count = len(member.names) + more
         if count > (quota := self.backlog.settings.quota) and count > len(member.names):
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
@@ -384,11 +386,7 @@ class LiteGroup:
                 f"the group's {QUOTA}",
             )
         self.members.count_for(member, peer, count)
-        held = self.members.subscribed(new) if self.backlog.settings.exclusive else set()
-        if takes_over:
-            self.members.check_room(member, len(new) - dropped, held)
-        else:
-            self.members.check_room(member, len(new) - len(held) - dropped, ())
+        self.members.check_room(member, more, held if takes_over else ())
 
     def _check_slice(self, client_id: str, names: Sequence[str]) -> None:
         member = self.members.seen(client_id)

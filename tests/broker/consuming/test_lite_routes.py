@@ -6,7 +6,7 @@ import trio
 from tests.spec.catalog import Machine
 from trimq import Start
 from trimq.errors import NoRoute
-from trimq.message.lite import REWIND_ON_UNSUBSCRIBE, SUBSCRIPTION_MODEL
+from trimq.message.lite import QUOTA, REWIND_ON_UNSUBSCRIBE, SUBSCRIPTION_MODEL
 from trimq.sim import SimSettings, simulate
 from trimq.sim.cluster import CLIENT_IP
 
@@ -216,9 +216,28 @@ async def test_exactly_one_of_concurrent_takeovers_stands(sim, count):
             async with trio.open_nursery() as race:
                 for each in members:
                     race.start_soon(each.subscribe, name)
-        await trio.sleep(70)
+        await trio.sleep(1)
+        assert sum(len(each.lite_topics) for each in members) == len(names)
+        await trio.sleep(70)  # complete sets change nothing
         for name in names:
             await mq.send("chats", "new", lite_topic=name)
         await trio.sleep(1)
         assert sorted(got) == sorted(name for each in members for name in each.lite_topics) == sorted(names)
         nursery.cancel_scope.cancel()
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_lost_lite_topics_in_a_complete_set_do_not_count_for_the_quota(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("chats", lite=True)
+        for replica in sim.nodes[0].replicas():
+            settings = {SUBSCRIPTION_MODEL: "Exclusive", QUOTA: "1"}
+            await replica.admission.apply(replica.admission.group_ops("web", settings))
+        async with (
+            mq.lite("chats", group="web", lite_topics="a") as chats,
+            mq.lite("chats", group="web", lite_topics="a"),
+        ):
+            await chats.subscribe("b")
+            await restart_with(sim, "broker-a", "broker-b")  # the notice of the takeover is lost
+            await mq.send("chats", "new", lite_topic="b")
+            assert [message.text for message in await chats.receive(wait=20)] == ["new"]
