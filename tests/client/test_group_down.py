@@ -475,3 +475,25 @@ async def test_a_failure_counts_although_the_popped_topic_was_logical_in_the_cac
             await consumer._instance.routes.refresh("t")
             await message.retry(after=timedelta(seconds=1))
             assert (await anext(consumer)).attempt == 2
+
+
+@two_groups
+async def test_a_row_for_a_group_that_has_just_failed_holds_up_no_other_topic(sim, tmp_path):
+    key = next(key for key in KEYS if pick_by_key(QUEUES, key).group == B)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2)
+        await mq.admin.create_topic("other", groups=[A])
+        await trio.sleep(5)
+    with closing(sqlite3.connect(tmp_path / "db")) as db, simulated_tools():
+        with db:
+            outbox.create(db)
+            outbox.put(db, Message.of("t", "before", order_key=key))
+        async with sim.client() as mq, outbox.open_relay(mq, tmp_path / "db") as relay:
+            await relay.drain()
+            await trio.sleep(60)
+            await restart_with(sim, A)
+            with db:
+                outbox.put(db, Message.of("t", "waits", order_key=key))
+                outbox.put(db, Message.of("other", "proceeds"))
+            await trio.sleep(10)
+            assert (relay.sent, outbox.pending(db)) == (2, 1)

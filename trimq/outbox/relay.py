@@ -276,6 +276,11 @@ class Relay:
                     if route.missing or not route.write_queues:
                         route = await self._instance.routes.refresh(topic) or route
                     await self._check_routable(route, row)
+                    if row.message.idempotency_key is None and not self._is_connected(self._target(route, row)):
+                        # A batch that is assigned to a group which has just failed would hold up all topics.
+                        with suppress(NoRoute):
+                            route = await self._instance.routes.refresh(topic) or route
+                        await self._check_routable(route, row)
                     return route, rows[at:]
                 except BadName as error:  # earlier releases let `put` store such a row
                     await self._with_db(batches.end_rows, [(row, str(error))])
@@ -284,6 +289,10 @@ class Relay:
         if self._unroutable:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
+
+    def _is_connected(self, queue: Queue) -> bool:
+        routes = self._instance.routes
+        return any(map(self._instance.links.open, routes.group(routes.owner(queue)).all_addresses))
 
     async def _check_routable(self, route: Route, row: Row) -> None:
         if not route.write_queues:
