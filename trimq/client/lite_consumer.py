@@ -179,10 +179,7 @@ class LiteConsumer(PopConsumer):
 
         async def check(group: str) -> None:
             response = await self._call([replace(self._request("PARTIAL_ADD", []), intended=names)], group)
-            if (
-                response.code == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
-                or reason_of(response) == Reason.OVER_QUOTA
-            ):
+            if _is_over_quota(response):
                 raise refusal(response, group)
 
         if self._instance.remoting.credentials is not None and len(groups := self._replica_groups()) > 1:
@@ -218,7 +215,14 @@ class LiteConsumer(PopConsumer):
 
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
-        await self._send([self._request("COMPLETE_ADD", sorted(self._names))], group)
+        response = await self._call([self._request("COMPLETE_ADD", sorted(self._names))], group)
+        if _is_over_quota(response):  # the subscriptions that the replica group has must still be polled
+            facts = {"group": self.group, "error": refusal(response, group)}
+            log.warning("some lite topics are not delivered, because the subscription is over a quota", extra=facts)
+            self._synced[group] = anyio.current_time()
+            return
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, group)
         by_time: dict[int, list[str]] = {}
         for name, taken_ms in self._missed.get(group, {}).items():
             if name in self._names:
@@ -315,6 +319,10 @@ class LiteConsumer(PopConsumer):
             await map_concurrently(
                 partial(self._send, [self._request("COMPLETE_REMOVE", [])]), self._replica_groups(), most=GROUPS_AT_ONCE
             )
+
+
+def _is_over_quota(response: Command) -> bool:
+    return response.code == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED or reason_of(response) == Reason.OVER_QUOTA
 
 
 def _offset_option(start: object) -> OffsetOption:

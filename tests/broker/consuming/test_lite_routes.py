@@ -226,8 +226,9 @@ async def test_exactly_one_of_concurrent_takeovers_stands(sim, count):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("released", [False, True])
 @simulate(seeds=1, settings=SETTINGS)
-async def test_lost_lite_topics_in_a_complete_set_do_not_count_for_the_quota(sim):
+async def test_lost_lite_topics_do_not_stop_a_consumer_at_its_quota(sim, released, caplog):
     async with sim.client() as mq:
         await mq.admin.create_topic("chats", lite=True)
         for replica in sim.nodes[0].replicas():
@@ -235,9 +236,12 @@ async def test_lost_lite_topics_in_a_complete_set_do_not_count_for_the_quota(sim
             await replica.admission.apply(replica.admission.group_ops("web", settings))
         async with (
             mq.lite("chats", group="web", lite_topics="a") as chats,
-            mq.lite("chats", group="web", lite_topics="a"),
+            mq.lite("chats", group="web", lite_topics="a") as taker,
         ):
             await chats.subscribe("b")
+            if released:
+                await taker.unsubscribe("a")
             await restart_with(sim, "broker-a", "broker-b")  # the notice of the takeover is lost
             await mq.send("chats", "new", lite_topic="b")
             assert [message.text for message in await chats.receive(wait=20)] == ["new"]
+            assert ("over a quota" in caplog.text) == released
