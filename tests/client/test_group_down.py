@@ -477,11 +477,15 @@ async def test_a_failure_counts_although_the_popped_topic_was_logical_in_the_cac
             assert (await anext(consumer)).attempt == 2
 
 
+@pytest.mark.parametrize("groups", [[A, B], [B], "logical"])
 @two_groups
-async def test_a_row_for_a_group_that_has_just_failed_holds_up_no_other_topic(sim, tmp_path):
+async def test_a_row_for_a_group_that_has_just_failed_holds_up_no_other_topic(sim, tmp_path, groups):
     key = next(key for key in KEYS if pick_by_key(QUEUES, key).group == B)
     async with sim.client() as mq:
-        await mq.admin.create_topic("t", queues=2)
+        if groups == "logical":
+            await (await Placement.of(mq.admin.session, "t")).change({0: B})
+        else:
+            await mq.admin.create_topic("t", queues=2, groups=groups)
         await mq.admin.create_topic("other", groups=[A])
         await trio.sleep(5)
     with closing(sqlite3.connect(tmp_path / "db")) as db, simulated_tools():
@@ -497,3 +501,6 @@ async def test_a_row_for_a_group_that_has_just_failed_holds_up_no_other_topic(si
                 outbox.put(db, Message.of("other", "proceeds"))
             await trio.sleep(10)
             assert (relay.sent, outbox.pending(db)) == (2, 1)
+            await restart_with(sim, A, B)
+            await relay.drain()
+            assert relay.sent == 3

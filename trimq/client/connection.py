@@ -354,6 +354,15 @@ class Instance:
         """Return the addresses to try for a request to a replica group's leader, best first."""
         return self._targets(self.routes.group(group))
 
+    async def any_link(self, group: str) -> Link | None:
+        """Return a link to one of a group's replicas, preferably an open one, or None if none can be reached."""
+        for address in sorted(self.routes.group(group).all_addresses, key=lambda each: self.links.open(each) is None):
+            try:
+                return await self.links.get(address)
+            except Disconnected:
+                continue
+        return None
+
     def was_trimq(self, group: str) -> bool:
         """Return whether a replica group's brokers were trimq's when one last responded. Raises `Disconnected`."""
         if group not in self._is_trimq:

@@ -28,7 +28,7 @@ from trimq.client.queue_reader import Reader
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
-from trimq.errors import Busy, Disconnected, TrimqError
+from trimq.errors import Busy, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.holds import (
@@ -479,13 +479,8 @@ class Holds:
 
     async def _is_trimq(self, group: str) -> bool:
         """Return False if the replica group's brokers are RocketMQ's, which are never sent trimq's requests."""
-        links, addresses = self._instance.links, self._instance.routes.group(group).all_addresses
-        for address in sorted(addresses, key=lambda address: links.open(address) is None):
-            try:
-                return (await links.get(address)).is_trimq
-            except Disconnected:
-                continue
-        return self._instance.was_trimq(group)
+        link = await self._instance.any_link(group)
+        return self._instance.was_trimq(group) if link is None else link.is_trimq
 
 
 def _mq(queue: Queue) -> MQ:

@@ -20,7 +20,15 @@ from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.timing import open_background
-from trimq.errors import BadName, BadRequest, Denied, NoRoute, TrimqError, group_is_down, keys_are_unplaced
+from trimq.errors import (
+    BadName,
+    BadRequest,
+    Denied,
+    NoRoute,
+    TrimqError,
+    group_is_down,
+    keys_are_unplaced,
+)
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP, check_topic
 from trimq.outbox import batches
@@ -270,29 +278,37 @@ class Relay:
                 topic = row.message.topic
                 if topic in self._unroutable:
                     continue
+                started = anyio.current_time()
                 try:
                     check_topic(topic)
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if route.missing or not route.write_queues:
+                    if route.missing or route.unowned or not route.write_queues:
                         route = await self._instance.routes.refresh(topic) or route
                     await self._check_routable(route, row)
-                    if row.message.idempotency_key is None and not self._is_connected(self._target(route, row)):
-                        # A batch that is assigned to a group which has just failed would hold up all topics.
-                        with suppress(NoRoute):
-                            route = await self._instance.routes.refresh(topic) or route
-                        await self._check_routable(route, row)
+                    if row.message.idempotency_key is None:
+                        route = await self._reachable(route, row)
                     return route, rows[at:]
                 except BadName as error:  # earlier releases let `put` store such a row
                     await self._with_db(batches.end_rows, [(row, str(error))])
                 except NoRoute as error:
-                    self._postpone(topic, error)
+                    self._postpone(topic, error, anyio.current_time() - started)
         if self._unroutable:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
 
-    def _is_connected(self, queue: Queue) -> bool:
+    async def _reachable(self, route: Route, row: Row) -> Route:
+        """Return a route in which the row's replica group accepts connections, or raise `NoRoute`.
+
+        A batch that is assigned to a failed group holds up all topics.
+        """
         routes = self._instance.routes
-        return any(map(self._instance.links.open, routes.group(routes.owner(queue)).all_addresses))
+        if await self._instance.any_link(first := routes.owner(self._target(route, row))):
+            return route
+        route = await routes.refresh(route.topic) or route
+        await self._check_routable(route, row)
+        if (group := routes.owner(self._target(route, row))) == first or not await self._instance.any_link(group):
+            raise group_is_down(group)
+        return route
 
     async def _check_routable(self, route: Route, row: Row) -> None:
         if not route.write_queues:
@@ -302,6 +318,8 @@ class Relay:
         await self._partitioners.find(route.topic)
         if (queue := self._target(route, row)) not in route.write_queues:
             raise group_is_down(queue.group)
+        if queue.id in route.unowned:
+            raise NoRoute(f"logical queue {queue.id} of topic {route.topic!r} is moving, or its replica group is down")
 
     def _key_queues(self, route: Route) -> Sequence[Queue]:
         """Return the queues onto which the producer maps keys, since it sends the rows that have an idempotency key.
