@@ -318,8 +318,10 @@ class LiteGroup:
                 await self._in_slices(left, partial(self._unsubscribe, change.clientId))
             elif change.action == "COMPLETE_ADD":
                 new, dropped = names - member.names - member.evicted.keys(), member.names - names
-                self._check_quota(member, peer, new, len(dropped), takes_over=False)
-                await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
+                try:
+                    self._check_quota(member, peer, new, len(dropped), takes_over=False)
+                finally:  # the client polls on after a refusal, and must not get what it has left
+                    await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
                 await self._in_slices(sorted(new), partial(self._restore, change.clientId))
             else:
                 self._check_quota(member, peer, names - member.names)

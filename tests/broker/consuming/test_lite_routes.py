@@ -245,3 +245,18 @@ async def test_lost_lite_topics_do_not_stop_a_consumer_at_its_quota(sim, release
             await mq.send("chats", "new", lite_topic="b")
             assert [message.text for message in await chats.receive(wait=20)] == ["new"]
             assert ("over a quota" in caplog.text) == released
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_a_complete_set_that_is_over_the_quota_still_ends_subscriptions(sim):
+    name = await lose_a_replica_group(sim, {QUOTA: "1"})
+    await restart_with(sim, "broker-a", "broker-b")
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as chats:
+        await restart_with(sim, "broker-a")
+        (replica,) = sim.nodes[0].replicas()
+        await replica.admission.apply(replica.admission.group_ops("web", {QUOTA: "2"}))
+        await trio.sleep(35)  # until the route is refreshed
+        await chats.unsubscribe(name)
+        await chats.subscribe("x", "y")
+        await restart_with(sim, "broker-a", "broker-b")
+        assert await chats.receive(wait=90) == []
