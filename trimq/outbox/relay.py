@@ -250,7 +250,7 @@ class Relay:
     def _postpone(self, topic: str, error: TrimqError, at_least_s: float = 0.0) -> None:
         """Skip a topic's rows for a while."""
         self._unroutable[topic] = error
-        self._reroute_at = anyio.current_time() + max(RETRY_S, at_least_s)
+        self._reroute_at = max(self._reroute_at, anyio.current_time() + max(RETRY_S, at_least_s))
 
     async def _report_keyed(self, message: Message, receipt: Receipt) -> TrimqError | None:
         """Tell the observer. Return its error, after which the row must stay."""
@@ -282,7 +282,7 @@ class Relay:
                 try:
                     check_topic(topic)
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if route.missing or route.unowned or not route.write_queues:
+                    if route.missing or not route.write_queues or self._is_unowned(route, row):
                         route = await self._instance.routes.refresh(topic) or route
                     await self._check_routable(route, row)
                     if row.message.idempotency_key is None:
@@ -295,6 +295,9 @@ class Relay:
         if self._unroutable:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
+
+    def _is_unowned(self, route: Route, row: Row) -> bool:
+        return bool(route.unowned) and self._target(route, row).id in route.unowned
 
     async def _reachable(self, route: Route, row: Row) -> Route:
         """Return a route in which the row's replica group accepts connections, or raise `NoRoute`.
