@@ -24,6 +24,7 @@ from tests.backup.conftest import CONFIG
 from tests.backup.support import bodies, record, run, write_topic
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.support.ports import free_port
+from trimq.admin.topics import not_drained
 from trimq.backup import archive
 from trimq.backup.archive import load
 from trimq.message.compression import compress
@@ -59,6 +60,28 @@ def test_topics_that_are_named_like_the_brokers_own_are_copied(new: str, tmp_pat
     run("restore", tmp_path / "b", "-n", new)
     for name in names:
         assert run("consume", name, "--no-follow", "-n", new).stdout.count("paid") == 1
+
+
+@pytest.mark.parametrize("delay", [{"delay": timedelta(hours=1)}, {"delay_level": 18}])
+def test_a_backup_warns_of_delayed_messages_that_it_omits(tmp_path: Path, caplog, delay) -> None:
+    with BrokerThread(tmp_path / "store", CONFIG, port=free_port(), broker_port=free_port()) as source:
+        with trimq.blocking.connect(source.namesrv) as mq:
+            mq.send("DefaultCluster", b"later", **delay)
+        saved = run("backup", tmp_path / "b", "-n", source.namesrv)
+    assert "own topic DefaultCluster" in saved.output + caplog.text
+    assert f"own topic {CONFIG.broker_name}" not in saved.output + caplog.text
+
+
+def test_a_restore_does_not_mark_its_destination_as_drained(tmp_path: Path) -> None:
+    async def open_groups(namesrv):
+        async with trimq.connect(namesrv) as mq:
+            return await not_drained(mq.admin.session, [CONFIG.broker_name])
+
+    write_topic(tmp_path / "b", topic(CONFIG.broker_name, perm=4), [numbered([0])])
+    with BrokerThread(tmp_path / "store", CONFIG, port=free_port(), broker_port=free_port()) as destination:
+        run("restore", tmp_path / "b", "-n", destination.namesrv)
+        assert bodies(destination.namesrv, CONFIG.broker_name) == [b"0"]
+        assert trio.run(open_groups, destination.namesrv) == [CONFIG.broker_name]
 
 
 def test_retries_are_copied_in_order_without_a_refusal(

@@ -81,6 +81,8 @@ class Waiting:
         self._broker = broker
         self.unread = 0
         """The number of timer messages that the broker does not expose. Set by `read`."""
+        self.delayed_topics: set[str] = set()
+        """The topics with delayed messages that `read` has seen, including those that it was not asked for."""
 
     async def count(self) -> int:
         """Return an upper bound on the number of delayed messages, over all topics."""
@@ -169,12 +171,17 @@ class Waiting:
                     raise BadInput(f"{queue} returned no message at offset {at}", advice="run trimq doctor")
                 at = got.next_offset
                 for head in iter_records(got.body):
-                    if _topic(head.properties) in topics:
+                    self.delayed_topics.add(topic := _topic(head.properties))
+                    if topic in topics:
                         yield got.body[head.at : head.at + head.size]
         if not await is_trimq(self._session, self._broker):
-            self.unread = sum(count for topic, count in (await self._rocketmq_timers()).items() if topic in topics)
+            counts = await self._rocketmq_timers()
+            self.delayed_topics.update(topic for topic, count in counts.items() if count)
+            self.unread = sum(count for topic, count in counts.items() if topic in topics)
             return
-        positions = [each.position for each in await self._timers() if each.topic in topics]
+        timers = await self._timers()
+        self.delayed_topics.update(each.topic for each in timers)
+        positions = [each.position for each in timers if each.topic in topics]
         self.unread = positions.count(-1)
         known = [position for position in positions if position >= 0]
         at, per_request = 0, 1

@@ -215,12 +215,17 @@ def _drop_probe_topics(brokers: Mapping[str, BrokerLayout], only: Collection[str
             broker.topics.pop(topic, None)
 
 
-async def warn_of_probe_topics(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> None:
-    """Warn if a topic that `describe` has left out of a full copy holds messages."""
+async def warn_of_probe_topics(
+    mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pending: Collection[tuple[str, str]] = ()
+) -> None:
+    """Warn if a topic that `describe` has left out of a full copy holds messages.
+
+    `pending` has the broker names and topics that have delayed messages.
+    """
     for name in sorted(brokers.keys() - {LOGICAL_GROUP}):
         for topic in sorted({name, brokers[name].cluster} - brokers[name].topics.keys()):
             queues = await queue_offsets(mq.admin.session, topic, name) or {}
-            if any(queue.maxOffset > queue.minOffset for queue in queues.values()):
+            if (name, topic) in pending or any(queue.maxOffset > queue.minOffset for queue in queues.values()):
                 log.warning("omitting the messages of %s's own topic %s: to copy them, name it with -t", name, topic)
 
 
@@ -418,6 +423,9 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     """Restore the topics' permissions, queue counts and retention limits, which would have hindered the copy."""
     for original in broker.topics.values():
         config = _after_copying(original)
+        if config.topicName == name and not config.perm & PERM_WRITE:
+            log.warning("topic %s stays writable: otherwise its replica group would count as drained", name)
+            config = msgspec.structs.replace(config, perm=config.perm | PERM_WRITE)
         limits = _limits(config)
         limited = bool(limits)
         if limited and name != LOGICAL_GROUP and not await is_trimq(mq.admin.session, name):

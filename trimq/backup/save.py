@@ -231,8 +231,6 @@ def _begun(folder: Path) -> Manifest | None:
 async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, accounts: bool) -> Manifest:
     brokers = await describe(mq, topics)
     require_topics(brokers, topics)
-    if not topics:
-        await warn_of_probe_topics(mq, brokers)
     catalog = await read_saved(mq, brokers)
     logins = await read_accounts(mq, brokers.keys() - {LOGICAL_GROUP}) if accounts else None
     (folder / ACCOUNTS_FILE).unlink(missing_ok=True)  # left by an interrupted run
@@ -246,6 +244,9 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
             name: await _save_delayed(each.read(reader, brokers[name].topics), folder, name)
             for name, each in waiting.items()
         }
+    if not topics:
+        pending = {(name, topic) for name, each in waiting.items() for topic in each.delayed_topics}
+        await warn_of_probe_topics(mq, brokers, pending)
     queues = await spans(mq, brokers)
     _check_readable(brokers, queues)
     used = [span for span in queues if span.count]
