@@ -2,6 +2,7 @@
 
 Every replica group of the parent topic needs the change. The Java client calls each of them. The others call only their
 configured endpoint, so one replica group applies the change and then passes it on (`broker.grpc.spreading`).
+A takeover in an exclusive group is passed on for Java too.
 """
 
 from __future__ import annotations
@@ -73,13 +74,13 @@ class LiteSubscribing:
             return _through_transfer(relayed(exchange, command, change.topic, first) if first else command)
 
         if self._broker_name and exchange.client.language == "JAVA":
-            response = yield from _change_here(send, replace(change, via=self._broker_name))
+            response = yield from _change_for_java(send, replace(change, via=self._broker_name))
         else:
             response = yield from _change_everywhere(send, change)
         return pb.SyncLiteSubscriptionResponse(status=status_of(response))
 
 
-def _change_here(send: _Send, change: LiteSubscription) -> _Sending:
+def _change_for_java(send: _Send, change: LiteSubscription) -> _Sending:
     """Make a change for a client that calls every replica group.
 
     Each call makes a takeover in all of them, so that they agree however the calls of two clients interleave.

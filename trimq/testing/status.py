@@ -21,7 +21,7 @@ from trimq.errors import BrokerError, TrimqError
 from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
 from trimq.testing.local_cluster import ClusterError, LocalCluster
-from trimq.wire.body.route import BrokerData
+from trimq.wire.body.route import BrokerData, ClusterInfo
 
 _RESPONSE_TIMEOUT_S = 3.0
 _POLL_S = 0.02
@@ -120,20 +120,24 @@ async def observe(
     return groups
 
 
+async def _cluster_info(client: RemotingClient, cluster: LocalCluster) -> ClusterInfo | None:
+    """Return the name server's view of the cluster, or None if it does not respond."""
+    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
+        return await Session(client, cluster.namesrv_address).cluster()
+    return None
+
+
 async def _registered(client: RemotingClient, cluster: LocalCluster) -> dict[str, BrokerData]:
     """Return the replica groups that the name server knows, running or not, or none if it does not respond."""
-    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
-        info = await Session(client, cluster.namesrv_address).cluster()
-        return {**info.missing, **info.brokerAddrTable}
-    return {}
+    info = await _cluster_info(client, cluster)
+    return {} if info is None else {**info.missing, **info.brokerAddrTable}
 
 
 async def _unrouted(client: RemotingClient, cluster: LocalCluster) -> set[str]:
     """Return the replica groups that the name server reports as down or without a leader, if it responds."""
-    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
-        info = await Session(client, cluster.namesrv_address).cluster()
-        return {*info.missing, *(name for name, group in info.brokerAddrTable.items() if not leader_of(group))}
-    return set()
+    if (info := await _cluster_info(client, cluster)) is None:
+        return set()
+    return {*info.missing, *(name for name, group in info.brokerAddrTable.items() if not leader_of(group))}
 
 
 def _undeleted(groups: dict[str, ObservedGroup], registered: Container[str]) -> dict[str, ObservedGroup]:
@@ -231,10 +235,7 @@ def query(cluster: LocalCluster) -> dict[str, ObservedGroup]:
 def name_server_responds(cluster: LocalCluster) -> bool:
     async def main() -> bool:
         async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
-            with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
-                await Session(client, cluster.namesrv_address).cluster()
-                return True
-        return False
+            return await _cluster_info(client, cluster) is not None
 
     return trio.run(main)
 
