@@ -544,6 +544,10 @@ class TransactionProcessor(Component):
             )
         if end is End.ROLLBACK:
             self._rollback(half, request)
+        elif self._admission.view.tables.topics.is_orphan(half):
+            self._admission.put_ops([HalfEnd(half.queue_offset, End.ROLLBACK)])
+            await self._admission.settle()  # until then, a failover could undo the deletion
+            raise _topic_deleted(half, Reason.ALREADY_ENDED.ext)
         elif _is_in_transit(message := self._committed(half)):
             # Another replica group assigns the offset, so the response has none.
             self._admission.put_batch([message], ops=[HalfEnd(half.queue_offset, End.COMMIT)])
@@ -788,10 +792,11 @@ def _is_in_transit(message: PutMessage) -> bool:
     return message.topic == TRANSIT_TOPIC.encode()
 
 
-def _topic_deleted(half: Record) -> Refused:
+def _topic_deleted(half: Record, ext: dict[str, str] | None = None) -> Refused:
     return Refused(
         ResponseCode.TOPIC_NOT_EXIST,
         f"the topic of this transaction does not exist anymore: {_real_topic(half) or '(unnamed)'}",
+        ext or {},
     )
 
 

@@ -1249,7 +1249,7 @@ class Transaction:
 
         Raises:
             SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
-            NotStored: if a `check` has rolled the transaction back, or the broker has given up on it.
+            NotStored: if a `check` or its topic's deletion has rolled the transaction back, or the broker has given up.
         """
         self._portal.call(self._inner.commit, timeout)
 

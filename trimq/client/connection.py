@@ -575,7 +575,7 @@ def refusal(response: Command, addr: str) -> TrimqError:
         case ResponseCode.NO_PERMISSION:
             return Denied(f"{addr} denied the request: {remark}", reason=reason_of(response))
         case ResponseCode.TOPIC_NOT_EXIST:
-            return NoRoute(f"{addr} does not have the topic: {remark}")
+            return NoRoute(f"{addr} does not have the topic: {remark}", reason=reason_of(response))
         case ResponseCode.SERVICE_NOT_AVAILABLE | ResponseCode.NOT_STORED | ResponseCode.GO_AWAY:
             reason = reason_of(response)
             advice = "run trimq doctor" if reason else "its replica group currently has no leader"

@@ -21,7 +21,7 @@ from trimq.client.callbacks import as_async, report_failure, report_recovery
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
-from trimq.errors import BadRequest, NotStored, ProtocolError, SendUnknown, TrimqError
+from trimq.errors import BadRequest, NoRoute, NotStored, ProtocolError, SendUnknown, TrimqError
 from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.ids import host_text, parse_offset_message_id
@@ -134,7 +134,7 @@ class Transaction:
 
         Raises:
             SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
-            NotStored: if a `check` has rolled the transaction back, or the broker has given up on it.
+            NotStored: if a `check` or its topic's deletion has rolled the transaction back, or the broker has given up.
         """
         await self._end(Outcome.COMMIT)
 
@@ -163,10 +163,11 @@ class Transaction:
         except TrimqError as error:
             has_ended = error.reason == Reason.ALREADY_ENDED
             if has_ended and outcome is Outcome.COMMIT:
+                advice = "send it again; a `check` must return Outcome.UNKNOWN while the work may still be running"
                 raise _RolledBack(
                     f"message {self.id} will not be delivered: {error.message}",
                     id=self.id,
-                    advice="send it again; a `check` must return Outcome.UNKNOWN while the work may still be running",
+                    advice="create the topic, and send it again" if isinstance(error, NoRoute) else advice,
                     reason=error.reason,
                 ) from error
             raise SendUnknown(
