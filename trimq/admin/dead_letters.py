@@ -441,20 +441,24 @@ class DeadLetters:
                 found = {id: letter for id in ids if (letter := await self._indexed(id)) is not None}
                 if len(found) == len(ids):
                     return found
-        return {letter.id: letter async for letter in self.read() if letter.id in ids}
+        last = {(letter.id, letter.queue): letter async for letter in self.read() if letter.id in ids}
+        return {letter.id: letter for letter in sorted(last.values(), key=_recency)}
 
     async def _indexed(self, id: str) -> DeadLetterMessage | None:
         header = QueryMessageHeader(
             topic=self._topic, key=id, max_num=PAGE, begin_timestamp=0, end_timestamp=FOREVER_MS, unique_key=True
         )
         ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
-        for queue in reversed(await self._queues()):
+        last: list[DeadLetterMessage] = []
+        for queue in await self._queues():
             response = await self._session.request(queue.group, RequestCode.QUERY_MESSAGE, header.to_ext(), ok=ok)
             offsets = [record.queue_offset for record in unpack_records(response.body) if record.queue_id == queue.id]
             if offsets:
                 letter = await self.at(queue, max(offsets))
-                return letter if letter is not None and letter.id == id else None
-        return None
+                if letter is None or letter.id != id:
+                    return None
+                last.append(letter)
+        return max(last, key=_recency, default=None)
 
     async def at(self, queue: Queue, offset: int) -> DeadLetterMessage | None:
         """Return the dead letter at an offset in one of the group's dead-letter queues, or None."""
@@ -613,6 +617,11 @@ def _put(properties: dict[str, str], name: str, value: str | None) -> None:
         properties[name] = value
     else:
         properties.pop(name, None)
+
+
+def _recency(letter: DeadLetterMessage) -> tuple[bool, datetime]:
+    """Order one message's letters in different replica groups, whose clocks may differ. An open one is the newer."""
+    return not letter.redriven, letter.dead_lettered_at
 
 
 def _dead_letter(message: Received, *, redriven: bool) -> DeadLetterMessage:
