@@ -279,6 +279,7 @@ class Wiring:
                 peers,
                 self.registration,
                 partial(hooks.blocks_drain.methods, self._components),
+                placements.leftovers,
             )
         )
         add(

@@ -41,7 +41,8 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
-from trimq.message.permissions import PERM_WRITE
+from trimq.message.names import is_users_topic
+from trimq.message.permissions import PERM_WRITE, UNDRAINED_FLAG
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
@@ -168,6 +169,17 @@ class BrokerGroup:
 
     def permitted(self, queues: TopicQueues) -> TopicQueues:
         return replace(queues, perm=queues.perm & ~PERM_WRITE) if self.wiped else queues
+
+    def is_drained(self) -> bool:
+        """Return whether a drain has finished, and no topic was opened since. A wiped group may still have work."""
+        own = self.topics.queues.get(self.name)
+        if own is None or own.perm & PERM_WRITE or own.sys_flag & UNDRAINED_FLAG:
+            return False
+        return not any(
+            queues.mapping.currIdMap if queues.mapping else queues.perm & PERM_WRITE
+            for topic, queues in self.topics.queues.items()
+            if is_users_topic(topic, self.cluster, self.name)
+        )
 
     def addrs(self) -> dict[int, str]:
         """Return the addresses by broker id, in ascending order."""
@@ -361,9 +373,8 @@ class RouteTable:
         replica = group.find(addr) if group else None
         if group is None or replica is None:
             return False
-        own_topic = group.topics.queues.get(broker_name)
         self._remove(group, replica, now)
-        if own_topic is not None and not group.permitted(own_topic).perm & PERM_WRITE:  # draining makes it read-only
+        if group.is_drained():
             self._missing.pop(broker_name, None)
         return True
 

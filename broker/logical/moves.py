@@ -162,6 +162,7 @@ class Moves(Component):
         peers: Peers,
         registration: Registration,
         deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
+        leftover_keys: Callable[[], Awaitable[list[str]]],
     ) -> None:
         self._config = config
         self._state = state
@@ -177,6 +178,7 @@ class Moves(Component):
         self._cursors = cursors
         self._peers = peers
         self._deferred = deferred
+        self._leftover_keys = leftover_keys
         self._registration = registration
         self._name = self._config.broker_name
         self.resolved: set[str] = set()  # membership only
@@ -324,7 +326,7 @@ class Moves(Component):
             return bool(self._state.offsets.readers(topic.tid))
         return names.holds_work(topic.name, self._config.cluster_name, self._name)
 
-    @route(RequestCode.LIST_LEFTOVERS, right=INSPECT)
+    @route(RequestCode.LIST_LEFTOVERS, pool="remote", right=INSPECT)
     async def leftovers(self, request: Request) -> bytes:
         """Describe what removing this replica group would lose, apart from sealed mapping items, as a list of
         sentences.
@@ -349,6 +351,7 @@ class Moves(Component):
             is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
             remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
             left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
+        left += await self._leftover_keys()
         return request.success(body=encode_body(left))
 
     # --- the old owner

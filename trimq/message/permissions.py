@@ -1,11 +1,13 @@
-"""The bits of a topic's or a broker's permission, as RocketMQ defines them."""
+"""The bits of a topic's or a broker's permission."""
 
 from typing import Final
 
-__all__ = ["PERM_INHERIT", "PERM_READ", "PERM_READ_WRITE", "PERM_WRITE"]
+__all__ = ["PERM_INHERIT", "PERM_READ", "PERM_READ_WRITE", "PERM_WRITE", "UNDRAINED_FLAG"]
 
 PERM_INHERIT: Final = 1
 """Marks the template topic, from which auto-created topics inherit their permission."""
 PERM_WRITE: Final = 2
 PERM_READ: Final = 4
 PERM_READ_WRITE: Final = PERM_READ | PERM_WRITE
+UNDRAINED_FLAG: Final = 1 << 18
+"""A `topicSysFlag` bit of the topic named after a replica group: even if that is read-only, no drain has finished."""

@@ -231,6 +231,8 @@ class RequestCode(IntEnum):
     """Mark dead letters as individually redriven, and list all that are marked."""
     LIST_TOPIC_TOTALS = 9081
     """Get the message counts of all topics. Body: `trimq.wire.body.stats.TopicTotals`."""
+    ADOPT_KEYS = 9082
+    """Fetch the idempotency keys of a replica group that is being drained, and succeed once that is done."""
     RELAY_LITE_REQUEST = 9090
     RELAY_GRPC_REQUEST = 9091
     """Serve a request for a gRPC client of another server (`trimq.grpc.relay`)."""

@@ -11,6 +11,7 @@ A replica group that is down stays in the placement, so that its keys do not go 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -29,6 +30,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.slices import Sliced
 from broker.topics.keys import route_flags
 from broker.topics.owners import Owners, succeeded
 from trimq.errors import TrimqError
@@ -56,6 +58,14 @@ class _HandOverHeader(Header, frozen=True, kw_only=True):
     start: int = 0
 
 
+class _AdoptHeader(Header, frozen=True, kw_only=True):
+    """The header of an ADOPT_KEYS request."""
+
+    topic: str
+    group: str
+    """The replica group that is being drained."""
+
+
 @dataclass(slots=True)
 class _Check:
     """The leader's last look at one topic's placement."""
@@ -69,6 +79,10 @@ class _Check:
 
 def _unavailable(remark: str) -> Refused:
     return Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
+
+
+def _described(error: Exception) -> str:
+    return error.remark if isinstance(error, Refused) else str(error)
 
 
 class Placements(Component):
@@ -149,7 +163,7 @@ class Placements(Component):
             await self._update(tid, name, check)
             check.problem = ""
         except (Refused, ReplicatorError, TrimqError) as error:
-            check.problem = error.remark if isinstance(error, Refused) else str(error)
+            check.problem = _described(error)
         finally:
             check.is_running, check.ended_s = False, trio.current_time()
 
@@ -195,7 +209,8 @@ class Placements(Component):
         counts = {group: count for group, count in before.groups if group in down}
         for each in found.queueDatas:
             counts[each.brokerName] = each.writeQueueNums if takes_keys(each.perm, each.topicSysFlag) else 0
-        counts[self._name] = self._own_queues(topic)
+        if counts.get(self._name) != 0:  # only the route shows `wipeWritePerm`, and the others follow it
+            counts[self._name] = self._own_queues(topic)
         return Placement(groups=tuple(sorted((group, count) for group, count in counts.items() if count)))
 
     async def _fetch_keys(self, topic: Topic, address: str, placement: Placement) -> None:
@@ -216,7 +231,55 @@ class Placements(Component):
             if not (start := page.next):
                 return
 
+    # --- draining
+
+    async def leftovers(self) -> list[str]:
+        """Have the other replica groups fetch this one's keys, and describe those that they may still lack."""
+        tables, left = self._admission.state.tables, list[str]()
+        tids = [tid async for tid in Sliced(list(tables.rows.keys(PLACEMENTS))) if tables.rows.count(KEYS, tid=tid)]
+        if not tids:
+            return left
+        try:
+            if (addresses := await self._sources.groups()) is None:
+                raise _unavailable("no name server responds")
+            for topic in map(self._topic, tids):
+                if problem := await self._offer_keys(topic, addresses):
+                    left.append(f"{topic.name}: idempotency keys are not handed over yet: {problem}")
+        except (Refused, TrimqError) as error:
+            left.append(f"idempotency keys cannot be handed over: {_described(error)}")
+        return left
+
+    async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str]) -> str:
+        """Return "" if all replica groups that now take a topic's keys have this one's, or else the obstacle."""
+        if down := await self._owners.down(topic.name):
+            return f"{', '.join(down)} is down"
+        found = await self._owners.route(topic.name, max_age_s=0)
+        heirs, problem = self._derive(topic, found, Placement(), set()).members, ""
+        if self._name in heirs:
+            return "the topic is still writable here"
+        for group in sorted(heirs & addresses.keys()):
+            if not addresses[group]:
+                return f"{group} has no leader"
+            ext = _AdoptHeader(topic=topic.name, group=self._name).to_ext()
+            response = await self._sources.request(addresses[group], Command(code=RequestCode.ADOPT_KEYS, ext=ext))
+            if response.code != ResponseCode.SUCCESS:
+                problem = f"{group}: {response.remark}"
+        return problem
+
     # --- for the other replica groups
+
+    @route(RequestCode.ADOPT_KEYS)
+    async def adopt(self, request: Request) -> bytes:
+        """Succeed if a topic's placement is ready and omits a replica group, so its keys are here. Else check it."""
+        header = _AdoptHeader.from_ext(request.ext)
+        await self._replicator.barrier()
+        if (topic := self._admission.view.topic(header.topic.encode())) is not None:
+            known = self._known(topic.tid)
+            if known is None or not known.is_ready or header.group in known.placement.members:
+                self._start_check(topic)
+                raise _unavailable(self._checks[topic.tid].problem or "fetching them")
+        await self._admission.settle()
+        return request.success()
 
     @route(RequestCode.HAND_OVER_KEYS)
     async def hand_over(self, request: Request) -> bytes:

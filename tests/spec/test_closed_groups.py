@@ -1,0 +1,94 @@
+"""A replica group that is read-only or drained, and then stops."""
+
+import dataclasses
+
+import pytest
+import trio
+
+from broker.metadata.idempotency import PLACEMENTS
+from tests.spec.catalog import in_cluster
+from tests.spec.deployment import simulated_tools
+from trimq.admin.placement import Drain, Placement
+from trimq.errors import NoRoute
+
+
+async def duplicates(cluster, topic="pay"):
+    async with cluster.connect(timeout=10) as mq:
+        return sum([(await mq.send(topic, b"x", idempotency_key=f"k{number}")).duplicate for number in range(8)])
+
+
+async def drain(mq, wait_s):
+    work = await Drain.of(mq.admin.session, "broker-a")
+    await work.close(preview=False)
+    return await work.finish(wait_s)
+
+
+async def wipe(cluster, mq, a):
+    assert (await cluster.command("admin", "wipeWritePerm", "-b", "broker-a")).ok
+
+
+async def configure_read_only(cluster, mq, a):
+    config = a.config
+    a.config = lambda group: dataclasses.replace(config(group), permission=4)
+    await a.stop()
+    await a.boot()
+
+
+async def begin_drain(cluster, mq, a):
+    assert await drain(mq, 1)
+
+
+async def reopen(cluster, mq, a):
+    assert await drain(mq, 60) == []
+    assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-a", "-p", "6")).ok
+
+
+async def begin_second_drain(cluster, mq, a):
+    await reopen(cluster, mq, a)
+    await begin_drain(cluster, mq, a)
+
+
+@pytest.mark.parametrize("close", [wipe, configure_read_only, begin_drain, reopen, begin_second_drain])
+def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await close(cluster, mq, a)
+        await trio.sleep(2)
+        await a.stop()
+        assert [group.name for group in (await mq.admin.cluster()).missing] == ["broker-a"]
+        with pytest.raises(NoRoute):
+            await mq.admin.cancel_schedule("pay", "settle")
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+@in_cluster
+async def test_idempotency_keys_outlast_a_drain(cluster, mq, a, b):
+    topics = "both", "one", "logical"
+    await mq.admin.create_topic("both", queues=2)
+    await mq.admin.create_topic("one", queues=2, groups=["broker-a"])
+    await (await Placement.of(mq.admin.session, "logical")).change({0: "broker-a", 1: "broker-b"})
+    for topic in topics:
+        assert await duplicates(cluster, topic) == 0
+        await mq.admin.purge_topic(topic)
+    assert await drain(mq, 60) == []
+    await a.stop()
+    assert not (await mq.admin.cluster()).missing
+    assert [await duplicates(cluster, topic) for topic in topics] == [8, 8, 8]
+
+
+@pytest.mark.parametrize("close", [wipe, configure_read_only])
+def test_the_placement_of_keys_settles_beside_a_read_only_replica_group(close):
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        assert await duplicates(cluster) == 0
+        await close(cluster, mq, a)
+        await trio.sleep(2)
+        assert await duplicates(cluster) == 8
+        await trio.sleep(5)
+        placed = [machine.state.rows.get(PLACEMENTS, machine.state.topics.get(b"pay").tid) for machine in (a, b)]
+        assert [(each.placement.members, each.is_ready) for each in placed] == [({"broker-b"}, True)] * 2
+
+    with simulated_tools():
+        in_cluster(scenario)()
