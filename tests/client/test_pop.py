@@ -162,6 +162,21 @@ def test_threads_pop_too(namesrv: str, fresh: Names) -> None:
         assert jobs.poll(timeout=0.1) is None
 
 
+@pytest.mark.parametrize("kind", ["pop", "subscribe"])
+def test_polls_with_a_timeout_of_zero_get_every_message(namesrv: str, fresh: Names, kind: str) -> None:
+    topic, seen = fresh("jobs"), []
+    with blocking.connect(namesrv) as mq, getattr(mq, kind)(topic, group=fresh("workers")) as jobs:
+        for number in range(4):
+            mq.send(topic, b"%d" % number)
+        for _ in range(4_000):
+            if job := jobs.poll(timeout=0):
+                with job:
+                    seen.append((job.body, job.attempt))
+            if len(seen) == 4:
+                break
+    assert sorted(seen) == [(b"%d" % number, 1) for number in range(4)]
+
+
 @pytest.mark.parametrize("wrong", [{"invisible": 0.0}, {"invisible": 1e6}, {"max_attempts": 0}])
 def test_invalid_arguments(namesrv: str, fresh: Names, wrong: dict[str, float]) -> None:
     async def body() -> None:

@@ -73,7 +73,8 @@ if TYPE_CHECKING:
 
 def _next_message(consumer: AsyncIterator[AsyncReceived], portal: Portal, timeout: float | None) -> Received | None:
     async def within() -> AsyncReceived | None:
-        with anyio.move_on_after(timeout):
+        # A shorter wait could end before it has taken a ready message, or has had a pop consumer request one.
+        with anyio.move_on_after(None if timeout is None else max(timeout, 0.005)):
             return await anext(consumer, None)
         return None
 
