@@ -143,7 +143,7 @@ class ConsumerLag(Component):
             Family(
                 "trimq_consumer_lag_bytes",
                 "gauge",
-                "Stored size of the messages that a consumer group has not finished.",
+                "Stored size of a consumer group's queues, from the oldest unfinished message on.",
                 [(lag.labels, size) for lag in reported if (size := lag.unfinished.size) is not None],
             ),
             Family(

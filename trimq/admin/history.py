@@ -193,8 +193,10 @@ class HistoryAdmin(AdminBase):
         return await self._savepoint(name)
 
     async def savepoints(self) -> Sequence[Savepoint]:
-        """Return all savepoints, oldest first."""
-        return await self._savepoints(await self._running_groups())
+        """Return all savepoints, oldest first. Each lists the replica groups that are down as `missing`."""
+        if not (found := await self._savepoints(await self._running_groups())):
+            await self._routed.require_all()
+        return found
 
     async def _savepoints(self, groups: Sequence[str]) -> list[Savepoint]:
         rows: dict[tuple[str, int], dict[str, SavepointRow]] = {}
@@ -220,6 +222,7 @@ class HistoryAdmin(AdminBase):
     async def _savepoint(self, name: str) -> Savepoint:
         found = [savepoint for savepoint in await self.savepoints() if savepoint.name == name]
         if not found:
+            await self._routed.require_all()
             raise BadRequest(f"savepoint {name} does not exist", advice="check the name")
         if missing := [group for savepoint in found for group in savepoint.missing]:
             raise BadRequest(

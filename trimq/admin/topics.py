@@ -14,7 +14,7 @@ import anyio
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
-from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, strict
+from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, optional, strict
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
@@ -290,6 +290,8 @@ class TopicAdmin(AdminBase):
             if route is not None:
                 counts = Counter(route.owners) or {group.name: group.write_queues for group in route.groups}
                 found.append(Topic(name, dict(counts)))
+        with optional("topics"):
+            await self._routed.require_all()
         return found
 
     async def route(self, topic: str) -> Route:

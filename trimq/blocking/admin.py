@@ -582,7 +582,7 @@ class Admin:
         return self._portal.call(partial(self._inner.create_savepoint, name), timeout)
 
     def savepoints(self, *, timeout: float | None = None) -> Sequence[Savepoint]:
-        """Return all savepoints, oldest first."""
+        """Return all savepoints, oldest first. Each lists the replica groups that are down as `missing`."""
         return self._portal.call(self._inner.savepoints, timeout)
 
     def delete_savepoint(self, name: str, *, timeout: float | None = None) -> bool:
