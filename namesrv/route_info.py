@@ -41,8 +41,7 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
-from trimq.message.names import is_users_topic
-from trimq.message.permissions import PERM_WRITE, UNDRAINED_FLAG
+from trimq.message.permissions import DRAINED_FLAG, PERM_WRITE
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
@@ -171,15 +170,9 @@ class BrokerGroup:
         return replace(queues, perm=queues.perm & ~PERM_WRITE) if self.wiped else queues
 
     def is_drained(self) -> bool:
-        """Return whether a drain has finished, and no topic was opened since. A wiped group may still have work."""
+        """Return whether a drain has finished. A group that is only read-only may still have work."""
         own = self.topics.queues.get(self.name)
-        if own is None or own.perm & PERM_WRITE or own.sys_flag & UNDRAINED_FLAG:
-            return False
-        return not any(
-            queues.mapping.currIdMap if queues.mapping else queues.perm & PERM_WRITE
-            for topic, queues in self.topics.queues.items()
-            if is_users_topic(topic, self.cluster, self.name)
-        )
+        return own is not None and bool(own.sys_flag & DRAINED_FLAG) and not own.perm & PERM_WRITE
 
     def addrs(self) -> dict[int, str]:
         """Return the addresses by broker id, in ascending order."""

@@ -18,7 +18,7 @@ from broker.metadata.topics import topic_of
 from broker.topics.keys import route_flags
 from broker.topics.mapping_forms import mapping_info
 from trimq.message.names import DEFAULT_TOPIC
-from trimq.message.permissions import PERM_INHERIT, PERM_WRITE, UNDRAINED_FLAG
+from trimq.message.permissions import PERM_INHERIT
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
@@ -80,10 +80,7 @@ class AdvertisedTopics:
         if info is None:
             return None
         perm = info.perm & (self._config.permission | PERM_INHERIT)
-        flags = route_flags(self._state.tables, info)
-        if name == self._config.broker_name and info.perm & PERM_WRITE and not perm & PERM_WRITE:
-            flags |= UNDRAINED_FLAG
-        return structs.replace(topic_config(info), perm=perm, topicSysFlag=flags)
+        return structs.replace(topic_config(info), perm=perm, topicSysFlag=route_flags(self._state.tables, info))
 
     def table(self) -> Iterator[RoutePage]:
         """Yield the whole table, in at least one page. Each is read only when the one before it has been used."""

@@ -19,7 +19,7 @@ never arrives, the new owner chooses that offset itself.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated, Any, TypeAlias
@@ -162,7 +162,7 @@ class Moves(Component):
         peers: Peers,
         registration: Registration,
         deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
-        leftover_keys: Callable[[], Awaitable[list[str]]],
+        leftover_keys: Callable[[Sequence[Topic]], Awaitable[list[str]]],
     ) -> None:
         self._config = config
         self._state = state
@@ -351,7 +351,8 @@ class Moves(Component):
             is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
             remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
             left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
-        left += await self._leftover_keys()
+        used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
+        left += await self._leftover_keys(used)
         return request.success(body=encode_body(left))
 
     # --- the old owner

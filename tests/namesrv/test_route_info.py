@@ -8,6 +8,7 @@ import pytest
 
 from namesrv import route_info
 from namesrv.route_info import BrokerRegistration, DataVersion, RouteTable, TableFull, TopicQueues
+from trimq.message.permissions import DRAINED_FLAG
 
 QUEUES = TopicQueues(4, 4, 6)
 TWO = {"T": QUEUES, "U": TopicQueues(8, 8, 6)}
@@ -291,7 +292,7 @@ def test_a_group_is_missing_from_its_last_replica_leaving_until_it_returns() -> 
 
 
 def test_a_drained_group_is_missing_only_if_it_crashed() -> None:
-    drained = reg(topics={"broker-a": TopicQueues(1, 1, 4)})
+    drained = reg(topics={"broker-a": TopicQueues(1, 1, 4, DRAINED_FLAG)})
     table = reported(RouteTable(), drained)
     table.unregister("broker-a", "h1:1", now=0)
     assert missing(table) == []

@@ -48,7 +48,20 @@ async def begin_second_drain(cluster, mq, a):
     await begin_drain(cluster, mq, a)
 
 
-@pytest.mark.parametrize("close", [wipe, configure_read_only, begin_drain, reopen, begin_second_drain])
+async def close_by_hand(cluster, mq, a):
+    for topic in "pay", "broker-a":
+        assert (await cluster.command("admin", "updateTopic", "-t", topic, "-b", "broker-a", "-p", "4")).ok
+
+
+async def lend_a_queue(cluster, mq, a):
+    assert await drain(mq, 60) == []
+    for owner in "broker-a", "broker-b":
+        await (await Placement.of(mq.admin.session, "logical")).change({0: owner})
+
+
+@pytest.mark.parametrize(
+    "close", [wipe, configure_read_only, close_by_hand, begin_drain, reopen, begin_second_drain, lend_a_queue]
+)
 def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)
@@ -64,18 +77,38 @@ def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
 
 
 @in_cluster
+async def test_lists_are_not_empty_because_replica_groups_have_stopped(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", groups=["broker-a"])
+    await mq.admin.create_savepoint("before")
+    await a.stop()
+    with pytest.raises(NoRoute, match="broker-a"):
+        await mq.admin.topics()
+    async with mq.admin.session.partial_results() as gaps:
+        assert "pay" not in [topic.name for topic in await mq.admin.topics()]
+    assert gaps
+    assert [each.missing for each in await mq.admin.savepoints()] == [["broker-a"]]
+    await b.stop()
+    with pytest.raises(NoRoute):
+        await mq.admin.savepoints()
+
+
+@in_cluster
 async def test_idempotency_keys_outlast_a_drain(cluster, mq, a, b):
-    topics = "both", "one", "logical"
+    topics = "both", "one", "logical", "closed"
+    await mq.admin.create_topic("closed", queues=2)
     await mq.admin.create_topic("both", queues=2)
     await mq.admin.create_topic("one", queues=2, groups=["broker-a"])
     await (await Placement.of(mq.admin.session, "logical")).change({0: "broker-a", 1: "broker-b"})
     for topic in topics:
         assert await duplicates(cluster, topic) == 0
         await mq.admin.purge_topic(topic)
+    update = "admin", "updateTopic", "-t", "closed", "-c", "DefaultCluster", "-p"
+    assert (await cluster.command(*update, "4")).ok
     assert await drain(mq, 60) == []
     await a.stop()
+    assert (await cluster.command(*update, "6")).ok
     assert not (await mq.admin.cluster()).missing
-    assert [await duplicates(cluster, topic) for topic in topics] == [8, 8, 8]
+    assert [await duplicates(cluster, topic) for topic in topics] == [8] * 4
 
 
 @pytest.mark.parametrize("close", [wipe, configure_read_only])

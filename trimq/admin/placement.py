@@ -20,7 +20,7 @@ from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_tab
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
-from trimq.message.permissions import PERM_READ, PERM_WRITE, UNDRAINED_FLAG
+from trimq.message.permissions import DRAINED_FLAG, PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import BrokerData, ClusterInfo, MappingDetail, MappingItem
@@ -315,8 +315,6 @@ class Drain:
         those steps are reported separately, to `handed_over`.
         """
         steps: list[str] = []
-        if not preview:
-            await self._mark(is_drained=False)
         for name in self.logical:
             placement = await Placement.of(self.session, name)
             wanted = placement.owners
@@ -347,23 +345,16 @@ class Drain:
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"
-                if name == self.group:
-                    header["topicSysFlag"] = str(config.topicSysFlag | UNDRAINED_FLAG)
                 await self.session.request(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
         if not preview:
             handed_over(await self.hand_over())
         return steps
 
-    async def _mark(self, *, is_drained: bool) -> None:
-        """Record whether name servers may forget the closed replica group when it stops."""
-        address = await self._address()
-        own = (await topic_table(self.session, address)).topicConfigTable.get(self.group)
-        if own is None or own.perm & PERM_WRITE:
-            return
-        flags = own.topicSysFlag & ~UNDRAINED_FLAG if is_drained else own.topicSysFlag | UNDRAINED_FLAG
-        if flags != own.topicSysFlag:
+    async def _mark_drained(self, address: str) -> None:
+        """Let the name servers forget the replica group when it stops."""
+        if own := next((config for config in self.plain if config.topicName == self.group), None):
             header = CreateTopicHeader.like(own, own.readQueueNums, own.writeQueueNums, own.perm).to_ext()
-            header["topicSysFlag"] = str(flags)
+            header["topicSysFlag"] = str(own.topicSysFlag | DRAINED_FLAG)
             await self.session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
     async def hand_over(self) -> list[str]:
@@ -429,7 +420,7 @@ class Drain:
                     await self.hand_over()  # consumers may have subscribed in the meantime
                 left = left or await current.left(release=True)
                 if not left:
-                    await self._mark(is_drained=True)
+                    await current._mark_drained(address)
             except (BrokerError, Disconnected, NoRoute) as error:  # an election must not abort a long wait
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise

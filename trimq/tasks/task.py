@@ -150,7 +150,9 @@ class Definition:
         except NoRoute:
             topic.doubt()
             raise
-        await topic.protect(receipt.queue.group, receipt.offset)
+        route = client.instance.routes.known(receipt.queue.topic) if receipt.duplicate else None
+        if route is None or any(each.name == receipt.queue.group for each in route.groups):  # it may be drained
+            await topic.protect(receipt.queue.group, receipt.offset)
         if receipt.status is not SendStatus.OK:
             raise unacknowledged(receipt.status, receipt.id)
         return receipt

@@ -11,7 +11,7 @@ A replica group that is down stays in the placement, so that its keys do not go 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -233,16 +233,16 @@ class Placements(Component):
 
     # --- draining
 
-    async def leftovers(self) -> list[str]:
-        """Have the other replica groups fetch this one's keys, and describe those that they may still lack."""
-        tables, left = self._admission.state.tables, list[str]()
-        tids = [tid async for tid in Sliced(list(tables.rows.keys(PLACEMENTS))) if tables.rows.count(KEYS, tid=tid)]
-        if not tids:
+    async def leftovers(self, topics: Sequence[Topic]) -> list[str]:
+        """Have the other replica groups fetch these topics' keys, and describe those that they may still lack."""
+        left: list[str] = []
+        keyed = [topic async for topic in Sliced(topics) if self._admission.state.rows.count(KEYS, tid=topic.tid)]
+        if not keyed:
             return left
         try:
             if (addresses := await self._sources.groups()) is None:
                 raise _unavailable("no name server responds")
-            for topic in map(self._topic, tids):
+            for topic in keyed:
                 if problem := await self._offer_keys(topic, addresses):
                     left.append(f"{topic.name}: idempotency keys are not handed over yet: {problem}")
         except (Refused, TrimqError) as error:
@@ -257,6 +257,7 @@ class Placements(Component):
         heirs, problem = self._derive(topic, found, Placement(), set()).members, ""
         if self._name in heirs:
             return "the topic is still writable here"
+        heirs = heirs or {each.brokerName for each in found.queueDatas}  # any of them may become writable again
         for group in sorted(heirs & addresses.keys()):
             if not addresses[group]:
                 return f"{group} has no leader"
