@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from datetime import timedelta
 
@@ -11,7 +12,8 @@ import pytest
 import trimq
 from tests.client.helpers.with_broker import BACKENDS, Names, run, until
 from trimq import blocking
-from trimq.client.pop_lease import owner_of
+from trimq.client.pop_api import PopApi
+from trimq.client.pop_lease import PopLease, owner_of
 from trimq.errors import BadRequest
 from trimq.standalone import BrokerThread
 
@@ -175,6 +177,32 @@ def test_polls_with_a_timeout_of_zero_get_every_message(namesrv: str, fresh: Nam
             if len(seen) == 4:
                 break
     assert sorted(seen) == [(b"%d" % number, 1) for number in range(4)]
+
+
+def test_a_poll_waits_for_its_response_after_a_missed_message(namesrv: str, fresh: Names, monkeypatch) -> None:
+    topic, pop, release, released = fresh("jobs"), PopApi.pop, PopLease.release, threading.Event()
+
+    async def distant(*args, **options):
+        found = await pop(*args, **options)
+        await anyio.sleep(0.2)
+        return found
+
+    async def noting(*args):
+        await release(*args)
+        released.set()
+
+    monkeypatch.setattr(PopApi, "pop", distant)
+    monkeypatch.setattr(PopLease, "release", noting)
+    monkeypatch.setattr("trimq.client.pop_consumer.ROUND_TRIP_S", 30)  # for a busy machine
+    with blocking.connect(namesrv) as mq, mq.pop(topic, group=fresh("workers")) as jobs:
+        mq.send(topic, b"x")
+        for _ in range(10):
+            if (job := jobs.poll(timeout=0)) is not None:
+                break
+            released.wait(3)
+            released.clear()
+        assert (job.body, job.attempt) == (b"x", 1)
+        job.ack()
 
 
 @pytest.mark.parametrize("wrong", [{"invisible": 0.0}, {"invisible": 1e6}, {"max_attempts": 0}])

@@ -857,6 +857,8 @@ class PopConsumer:
 
     def poll(self, *, timeout: float | None = 15.0) -> Received | None:
         """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped."""
+        if timeout is not None and self._inner._has_missed:
+            timeout = self._portal.act(partial(self._inner._poll_wait, timeout))
         return _next_message(self._inner, self._portal, timeout)
 
     def get(self, *, timeout: float | None = None) -> Received:

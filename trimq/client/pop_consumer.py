@@ -56,6 +56,7 @@ HOLD_S = 15.0
 """The long polling timeout of a pop, the same as in RocketMQ's clients."""
 HEAD_START_S = 0.05
 """The head start for the topic that was passed over first, so that slow handlers do not starve a topic."""
+ROUND_TRIP_S = 0.5
 REST_S = 0.1
 """The time without a waiting caller after which long polls are cancelled."""
 CANCEL_S = 1.0
@@ -109,6 +110,8 @@ class PopConsumer:
         self._in_queue_order: set[str] = set()  # membership only
         """The replica groups that cannot order by key."""
         self._releasing_stale = self._resting = False
+        self._has_missed = False
+        """Whether a message has been released unseen since the last blocking poll."""
         self._attempts_max = own_limit(options)
         self._loop = self._outstanding.loop
         self._stopped = self._has_left = False
@@ -412,8 +415,15 @@ class PopConsumer:
         """Release the messages that no handler takes in time. Return when none is left waiting."""
         while any(owner_of(message).stale_at < inf for message in self._offered.ready) or self._prefetching.held:
             await anyio.sleep(self._outstanding.prefetch.stale_s / 2)
+            now = self._loop.now()
+            self._has_missed |= any(owner_of(message).stale_at <= now for message in self._offered.ready)
             await self._outstanding.release_unseen()
         self._releasing_stale = False
+
+    def _poll_wait(self, timeout: float) -> float:
+        """Return the wait of the poll after a miss. Rare polls that end before their responses would get nothing."""
+        self._has_missed = False
+        return max(timeout, ROUND_TRIP_S)
 
     def _on_rest(self) -> None:
         if self._api.held and not self._resting and not self._stopped:
