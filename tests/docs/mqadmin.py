@@ -27,7 +27,7 @@ with retention limits, `deleteTopic`, `deleteSubGroup`, `updateBrokerConfig`, `c
 `addWritePerm`, `updateOrderConf` and `deleteTopic`.
 
 As in RocketMQ, `updateTopic -t TBW102` sets the permission and the largest queue count of the topics that sends create
-from then on. Only `autoCreateTopicEnable` turns off their creation.
+from then on. To turn off their creation, use `autoCreateTopicEnable`.
 """
 
 MODULES = ("client4", "client5", "client55")

@@ -8,6 +8,7 @@ import trio
 from broker.metadata.idempotency import PLACEMENTS
 from tests.spec.catalog import in_cluster
 from tests.spec.deployment import simulated_tools
+from trimq import Queue
 from trimq.admin.placement import Drain, Placement
 from trimq.errors import NoRoute
 
@@ -86,6 +87,11 @@ async def test_lists_are_not_empty_because_replica_groups_have_stopped(cluster, 
     async with mq.admin.session.partial_results() as gaps:
         assert "pay" not in [topic.name for topic in await mq.admin.topics()]
     assert gaps
+    with pytest.raises(NoRoute, match="broker-a is down"):
+        await mq.admin.message_at(Queue("pay", "broker-a", 0), 0)
+    assert [node.replicas["broker-a"].connected for node in await mq.admin.nodes() if "broker-a" in node.replicas] == [
+        False
+    ]
     assert [each.missing for each in await mq.admin.savepoints()] == [["broker-a"]]
     await b.stop()
     with pytest.raises(NoRoute):

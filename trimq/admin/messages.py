@@ -28,7 +28,7 @@ from trimq.client.model import Queue, Received, Tag, Timed, to_ms
 from trimq.client.options import PullOptions
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, open_pull_consumer
 from trimq.client.requests import BrokerApi
-from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError
+from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError, group_is_down
 from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP, dlq_topic
 from trimq.message.properties import DLQ_REASON
@@ -194,6 +194,8 @@ class MessageAdmin(AdminBase):
 
     async def message_at(self, queue: Queue, offset: int) -> Received:
         """Return the message at an offset. Raises `NoRoute` if there is none."""
+        if queue.group in (await self._routed.cluster()).missing:
+            raise group_is_down(queue.group)
         async with open_pull_consumer(self._instance, PullOptions()) as reader:
             first, end = await reader.bounds(await known_queue(reader, queue))
             found = (await reader.read(queue, offset, max=1, wait=0)).messages if first <= offset < end else ()

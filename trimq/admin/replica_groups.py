@@ -230,7 +230,7 @@ class BrokerAdmin(AdminBase):
         errors: dict[str, TrimqError] = {}
         for report in await self.replica_groups():
             errors |= report.errors
-            members = report.replicas or {address: ReplicaStatus(addr=address) for address in report.addresses}
+            members = report.replicas or {at: ReplicaStatus(addr=at, connected=False) for at in report.addresses}
             for node, replica in members.items():
                 hosted.setdefault((node, replica.addr.rpartition(":")[0]), {})[report.name] = replica
 
