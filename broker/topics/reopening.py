@@ -44,8 +44,9 @@ class Reopening(Component):
         return own if own is not None and own.sys_flag & DRAINED_FLAG else None
 
     async def _is_open(self) -> bool:
+        own = self._cluster, self._name
         async for topic in Sliced(self._admission.state.topics.all()):
             is_open = topic.writable_queues if topic.renumbers else topic.perm & PERM_WRITE
-            if is_open and (topic.name == self._name or is_users_topic(topic.name, self._cluster, self._name)):
+            if is_open and (topic.name in own or is_users_topic(topic.name, self._cluster, self._name)):
                 return True
         return False

@@ -16,7 +16,7 @@ import anyio
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
-from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_table
+from trimq.admin.topics import not_drained, queue_offsets, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
@@ -298,9 +298,7 @@ class Drain:
         response = await self.session.request(await self._address(), RequestCode.GET_ALL_TOPIC_CONFIG)
         table = TopicConfigTable.from_json(response.body)
         logical = sorted(table.topicQueueMappingInfoMap or ())
-        own = {DEFAULT_TOPIC, group}
-        if cluster in table.topicConfigTable and await readers_of(self.session, cluster, await self._address()):
-            own |= {cluster}.difference(logical)
+        own = {DEFAULT_TOPIC, group, cluster}.difference(logical)
         plain = [
             config
             for name, config in sorted(table.topicConfigTable.items())
@@ -405,9 +403,7 @@ class Drain:
         while True:
             try:
                 address, current = await self._address(), await self._with_current_topics()
-                names = [each.topicName for each in current.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]
-                now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
-                if now != ends:
+                if (now := await current._ends(address)) != ends:
                     ends, quiet_at = now, anyio.current_time() + QUIET_S
                 left = await current.left()
                 if anyio.current_time() < quiet_at:
@@ -429,6 +425,15 @@ class Drain:
                 return left
             notify(left)
             await anyio.sleep(POLL_S)
+
+    async def _ends(self, address: str) -> list[object]:
+        """Return the offsets of the plain topics that may have producers."""
+        ends: list[object] = []
+        for name in [each.topicName for each in self.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]:
+            queues = await queue_offsets(self.session, name, address) or {}
+            if name != self.cluster or any(queue.maxOffset for queue in queues.values()):
+                ends.append(queues)
+        return ends
 
     async def _address(self) -> str:
         address = (await _leaders(self.session)).get(self.group)

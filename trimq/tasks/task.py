@@ -151,7 +151,7 @@ class Definition:
             topic.doubt()
             raise
         route = client.instance.routes.known(receipt.queue.topic) if receipt.duplicate else None
-        if route is None or any(each.name == receipt.queue.group for each in route.groups):  # it may be drained
+        if route is None or any(each.group == receipt.queue.group for each in route.write_queues):  # not if drained
             await topic.protect(receipt.queue.group, receipt.offset)
         if receipt.status is not SendStatus.OK:
             raise unacknowledged(receipt.status, receipt.id)

@@ -125,9 +125,7 @@ async def test_a_drain_waits_for_the_readers_of_the_topic_named_after_its_group(
 
 
 @simulated
-async def test_a_drain_closes_the_topic_named_after_the_cluster_if_it_has_readers(site: Site) -> None:
-    async with site.mq.pop("DefaultCluster", group="G") as consumer:
-        await consumer.receive(wait=1)
+async def test_a_drain_closes_the_topic_named_after_the_cluster(site: Site) -> None:
     drain = await Drain.of(site.session, A)
     assert f"DefaultCluster: becomes read-only in {A}" in await drain.close(preview=False)
 

@@ -370,7 +370,11 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
     await site.api.commit("G", Q, 1)
     drain = await Drain.of(site.session, A)
     steps = await drain.close(preview=True)
-    assert steps[:2] == [f"T: queue 0 moves to {B}", f"PLAIN: created in {B}"]
+    assert steps[:3] == [
+        f"T: queue 0 moves to {B}",
+        f"DefaultCluster: becomes read-only in {A}",
+        f"PLAIN: created in {B}",
+    ]
     catalog: list[str] = []
     assert await drain.close(preview=False, handed_over=catalog.extend) == steps
     assert catalog == [f"{C}: receives subscription G on T"]
