@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 import trio
 
+from broker.cluster.idempotency.placement import Placements
 from broker.metadata.idempotency import PLACEMENTS
 from tests.spec.catalog import in_cluster
 from tests.spec.deployment import simulated_tools
@@ -129,5 +130,26 @@ def test_the_placement_of_keys_settles_beside_a_read_only_replica_group(close):
         placed = [machine.state.rows.get(PLACEMENTS, machine.state.topics.get(b"pay").tid) for machine in (a, b)]
         assert [(each.placement.members, each.is_ready) for each in placed] == [({"broker-b"}, True)] * 2
 
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+def test_a_drain_hands_over_more_topics_than_fit_in_one_request(monkeypatch):
+    offer, topics = Placements._offer_keys, [f"t{number}" for number in range(6)]
+
+    async def distant(*args):
+        await trio.sleep(1)
+        return await offer(*args)
+
+    async def scenario(cluster, mq, a, b):
+        for topic in topics:
+            await mq.admin.create_topic(topic, queues=1, groups=["broker-a"])
+            await mq.send(topic, b"x", idempotency_key="k")
+            await mq.admin.purge_topic(topic)
+        assert await drain(mq, 60) == []
+        await a.stop()
+        assert all([(await mq.send(topic, b"x", idempotency_key="k")).duplicate for topic in topics])
+
+    monkeypatch.setattr(Placements, "_offer_keys", distant)
     with simulated_tools():
         in_cluster(scenario)()

@@ -48,6 +48,8 @@ FRESH_S: Final = 1.0
 FOLLOW_S: Final = 0.1
 """The pause before following another replica group's change. It paces the two while their routes differ."""
 PAGE_ROWS: Final = 1_000
+OFFER_S: Final = 2.0
+"""For how long one request of a drain offers keys. Its next request continues with the remaining topics."""
 
 
 class _HandOverHeader(Header, frozen=True, kw_only=True):
@@ -108,6 +110,8 @@ class Placements(Component):
         self._checks: dict[int, _Check] = {}
         self._listings: dict[tuple[int, str], list[int | str]] = {}
         """The digests that are being handed over, by topic id and receiver."""
+        self._adopted: dict[int, Topic] = {}
+        """The closed topics whose keys the others have confirmed. Any change of a topic makes that outdated."""
         self._request, self._requested = trio.open_memory_channel[tuple[int, str, float]](math.inf)
         admission.state.on_topic_removed.append(self._topic_removed)
 
@@ -235,19 +239,26 @@ class Placements(Component):
 
     async def leftovers(self, topics: Sequence[Topic]) -> list[str]:
         """Have the other replica groups fetch these topics' keys, and describe those that they may still lack."""
-        left: list[str] = []
-        keyed = [topic async for topic in Sliced(topics) if self._admission.state.rows.count(KEYS, tid=topic.tid)]
+        left, deadline = list[str](), trio.current_time() + OFFER_S
+        keyed = [topic async for topic in Sliced(topics) if self._has_keys_to_offer(topic)]
         if not keyed:
             return left
         try:
             if (addresses := await self._sources.groups()) is None:
                 raise _unavailable("no name server responds")
-            for topic in keyed:
+            for done, topic in enumerate(keyed):
+                if done and trio.current_time() >= deadline:
+                    return [*left, f"topics whose idempotency keys are not handed over yet: {len(keyed) - done}"]
                 if problem := await self._offer_keys(topic, addresses):
                     left.append(f"{topic.name}: idempotency keys are not handed over yet: {problem}")
+                else:
+                    self._adopted[topic.tid] = topic
         except (Refused, TrimqError) as error:
             left.append(f"idempotency keys cannot be handed over: {_described(error)}")
         return left
+
+    def _has_keys_to_offer(self, topic: Topic) -> bool:
+        return self._adopted.get(topic.tid) is not topic and self._admission.state.rows.count(KEYS, tid=topic.tid) > 0
 
     async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str]) -> str:
         """Return "" if all replica groups that now take a topic's keys have this one's, or else the obstacle."""
@@ -316,8 +327,10 @@ class Placements(Component):
 
     def _topic_removed(self, tid: int) -> None:
         self._checks.pop(tid, None)
+        self._adopted.pop(tid, None)
 
     @on_term_end
     def end_term(self) -> None:
         self._checks.clear()
         self._listings.clear()
+        self._adopted.clear()
