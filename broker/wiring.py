@@ -125,7 +125,6 @@ from broker.store.message_store import MessageStore
 from broker.topics.compaction import Compaction
 from broker.topics.owners import Owners
 from broker.topics.queue import QueueContext
-from broker.topics.reopening import Reopening
 from broker.topics.resolver import Queues
 from broker.topics.retention import DiskReserve, TopicRetention
 from trimq.grpc.calls import GrpcClients
@@ -263,7 +262,6 @@ class Wiring:
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
-        add(Reopening(config, admission))
         moves = add(
             Moves(
                 config,

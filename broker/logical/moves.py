@@ -65,6 +65,7 @@ from broker.server.routes import Needs, route
 from broker.slices import Sliced
 from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, Owners, succeeded
+from broker.topics.reopening import unmark_if_reopened
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.errors import BadName
@@ -394,7 +395,7 @@ class Moves(Component):
 
     @leader_task
     async def run_term(self) -> None:
-        """Hand over sealed queues and clean up the chains, for the duration of one leader term."""
+        """Hand over sealed queues, clean up the chains and keep the drain's mark true, for one leader term."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_cleanup)
             busy: set[tuple[str, str]] = set()  # membership only
@@ -407,6 +408,7 @@ class Moves(Component):
                         if (info.name, group) not in busy:
                             busy.add((info.name, group))
                             nursery.start_soon(self._keep_handing_over, info.name, group, busy)
+                await unmark_if_reopened(self._config, self._admission)
                 await changed.wait()
 
     async def _keep_handing_over(self, topic: str, group: str, busy: set[tuple[str, str]]) -> None:
