@@ -65,7 +65,7 @@ from broker.server.routes import Needs, route
 from broker.slices import Sliced
 from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, Owners, succeeded
-from broker.topics.reopening import unmark_if_reopened
+from broker.topics.reopening import check_drained
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.errors import BadName
@@ -333,6 +333,11 @@ class Moves(Component):
         sentences.
         """
         await self._replicator.barrier()
+        used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
+        keys = await self._leftover_keys(used)
+        return request.success(body=encode_body(await self._work_left() + keys))
+
+    async def _work_left(self) -> list[str]:
         left: list[str] = []
         # Check deferred messages first, because they move from there into the topics.
         if [oldest for oldest in self._deferred() if await oldest() is not None]:
@@ -352,9 +357,7 @@ class Moves(Component):
             is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
             remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
             left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
-        used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
-        left += await self._leftover_keys(used)
-        return request.success(body=encode_body(left))
+        return left
 
     # --- the old owner
 
@@ -408,8 +411,8 @@ class Moves(Component):
                         if (info.name, group) not in busy:
                             busy.add((info.name, group))
                             nursery.start_soon(self._keep_handing_over, info.name, group, busy)
-                await unmark_if_reopened(self._config, self._admission)
-                await changed.wait()
+                with trio.move_on_after(await check_drained(self._config, self._admission, self._work_left)):
+                    await changed.wait()
 
     async def _keep_handing_over(self, topic: str, group: str, busy: set[tuple[str, str]]) -> None:
         logged = False

@@ -1,11 +1,16 @@
-"""Removes the mark of a finished drain when the replica group accepts messages again.
+"""Removes the mark of a finished drain when the replica group accepts messages or has work again.
 
 Name servers forget a marked group when it stops, which would hide whatever it has stored since.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from typing import Final
+
+import trio
 
 from broker.config import BrokerConfig
 from broker.log.admission import Admission
@@ -14,13 +19,24 @@ from broker.slices import Sliced
 from trimq.message.names import is_users_topic
 from trimq.message.permissions import DRAINED_FLAG, PERM_WRITE
 
-__all__ = ["unmark_if_reopened"]
+__all__ = ["check_drained"]
+
+CHECK_S: Final = 2.0
 
 
-async def unmark_if_reopened(config: BrokerConfig, admission: Admission) -> None:
-    """Called by the leader when its term begins, and after topics have changed."""
-    if _marked(config, admission) and await _is_open(config, admission) and (own := _marked(config, admission)):
+async def check_drained(
+    config: BrokerConfig, admission: Admission, leftovers: Callable[[], Awaitable[list[str]]]
+) -> float:
+    """Remove the mark if it is no longer true. Return the seconds until the next check, unless topics change first.
+
+    A closed group can still get work: a reset or a new consumer group reads it again, and leaves dead letters.
+    """
+    if not _marked(config, admission):
+        return math.inf
+    began = trio.current_time()
+    if (await _is_open(config, admission) or await leftovers()) and (own := _marked(config, admission)):
         await admission.apply([replace(own.op, sys_flag=own.sys_flag & ~DRAINED_FLAG)])
+    return max(CHECK_S, 20 * (trio.current_time() - began))  # a check scans all topics
 
 
 def _marked(config: BrokerConfig, admission: Admission) -> Topic | None:

@@ -9,7 +9,7 @@ from broker.cluster.idempotency.placement import Placements
 from broker.metadata.idempotency import PLACEMENTS
 from tests.spec.catalog import in_cluster
 from tests.spec.deployment import simulated_tools
-from trimq import Queue
+from trimq import DeadLetter, Message, Queue, Start
 from trimq.admin.placement import Drain, Placement
 from trimq.errors import NoRoute
 
@@ -55,6 +55,16 @@ async def close_by_hand(cluster, mq, a):
         assert (await cluster.command("admin", "updateTopic", "-t", topic, "-b", "broker-a", "-p", "4")).ok
 
 
+async def reject_later(cluster, mq, a):
+    async with mq.producer() as producer:
+        await producer.send(Message(topic="pay", body=b"x"), queue=Queue("pay", "broker-a", 0))
+    async with mq.pop("pay", group="early", start=Start.FIRST) as consumer:
+        await (await anext(consumer)).ack()
+    assert await drain(mq, 60) == []
+    async with mq.pop("pay", group="late", start=Start.FIRST) as consumer, await anext(consumer):
+        raise DeadLetter("declined")
+
+
 async def lend_a_queue(cluster, mq, a):
     assert await drain(mq, 60) == []
     for owner in "broker-a", "broker-b":
@@ -62,13 +72,14 @@ async def lend_a_queue(cluster, mq, a):
 
 
 @pytest.mark.parametrize(
-    "close", [wipe, configure_read_only, close_by_hand, begin_drain, reopen, begin_second_drain, lend_a_queue]
+    "close",
+    [wipe, configure_read_only, close_by_hand, begin_drain, reopen, begin_second_drain, lend_a_queue, reject_later],
 )
 def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)
         await close(cluster, mq, a)
-        await trio.sleep(2)
+        await trio.sleep(3)
         await a.stop()
         assert [group.name for group in (await mq.admin.cluster()).missing] == ["broker-a"]
         with pytest.raises(NoRoute):

@@ -16,7 +16,7 @@ import anyio
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
-from trimq.admin.topics import not_drained, queue_offsets, topic_table
+from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
@@ -431,7 +431,8 @@ class Drain:
         ends: list[object] = []
         for name in [each.topicName for each in self.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]:
             queues = await queue_offsets(self.session, name, address) or {}
-            if name != self.cluster or any(queue.maxOffset for queue in queues.values()):
+            is_used = name != self.cluster or any(queue.maxOffset for queue in queues.values())
+            if is_used or await readers_of(self.session, name, address):
                 ends.append(queues)
         return ends
 

@@ -112,6 +112,8 @@ class Placements(Component):
         """The digests that are being handed over, by topic id and receiver."""
         self._adopted: dict[int, Topic] = {}
         """The closed topics whose keys the others have confirmed. Any change of a topic makes that outdated."""
+        self._adopters: set[str] = set()
+        """The other replica groups at that time."""
         self._request, self._requested = trio.open_memory_channel[tuple[int, str, float]](math.inf)
         admission.state.on_topic_removed.append(self._topic_removed)
 
@@ -240,12 +242,15 @@ class Placements(Component):
     async def leftovers(self, topics: Sequence[Topic]) -> list[str]:
         """Have the other replica groups fetch these topics' keys, and describe those that they may still lack."""
         left, deadline = list[str](), trio.current_time() + OFFER_S
-        keyed = [topic async for topic in Sliced(topics) if self._has_keys_to_offer(topic)]
+        keyed = [topic async for topic in Sliced(topics) if self._admission.state.rows.count(KEYS, tid=topic.tid)]
         if not keyed:
             return left
         try:
             if (addresses := await self._sources.groups()) is None:
                 raise _unavailable("no name server responds")
+            if addresses.keys() != self._adopters:
+                self._adopted, self._adopters = {}, set(addresses)
+            keyed = [topic for topic in keyed if self._adopted.get(topic.tid) is not topic]
             for done, topic in enumerate(keyed):
                 if done and trio.current_time() >= deadline:
                     return [*left, f"topics whose idempotency keys are not handed over yet: {len(keyed) - done}"]
@@ -256,9 +261,6 @@ class Placements(Component):
         except (Refused, TrimqError) as error:
             left.append(f"idempotency keys cannot be handed over: {_described(error)}")
         return left
-
-    def _has_keys_to_offer(self, topic: Topic) -> bool:
-        return self._adopted.get(topic.tid) is not topic and self._admission.state.rows.count(KEYS, tid=topic.tid) > 0
 
     async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str]) -> str:
         """Return "" if all replica groups that now take a topic's keys have this one's, or else the obstacle."""

@@ -128,6 +128,9 @@ async def test_a_drain_waits_for_the_readers_of_the_topic_named_after_its_group(
 async def test_a_drain_closes_the_topic_named_after_the_cluster(site: Site) -> None:
     drain = await Drain.of(site.session, A)
     assert f"DefaultCluster: becomes read-only in {A}" in await drain.close(preview=False)
+    async with site.mq.pop("DefaultCluster", group="G") as consumer:
+        await consumer.receive(wait=1)
+    assert any("stale routes" in each for each in await drain.finish(0))
 
 
 @simulated
