@@ -41,7 +41,7 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
-from trimq.message.permissions import DRAINED_FLAG, PERM_WRITE
+from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_WRITE
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
@@ -172,7 +172,9 @@ class BrokerGroup:
     def is_drained(self) -> bool:
         """Return whether a drain has finished. A group that is only read-only may still have work."""
         own = self.topics.queues.get(self.name)
-        return own is not None and bool(own.sys_flag & DRAINED_FLAG) and not own.perm & PERM_WRITE
+        if own is None or own.perm & PERM_WRITE:
+            return False
+        return own.sys_flag & (DRAINED_FLAG | HAS_WORK_FLAG) == DRAINED_FLAG
 
     def addrs(self) -> dict[int, str]:
         """Return the addresses by broker id, in ascending order."""

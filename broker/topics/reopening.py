@@ -1,4 +1,4 @@
-"""Removes the mark of a finished drain when the replica group accepts messages or has work again.
+"""Removes the mark of a finished drain if the replica group is opened, and suspends it while that has work.
 
 Name servers forget a marked group when it stops, which would hide whatever it has stored since.
 """
@@ -17,25 +17,29 @@ from broker.log.admission import Admission
 from broker.metadata.topics import Topic
 from broker.slices import Sliced
 from trimq.message.names import is_users_topic
-from trimq.message.permissions import DRAINED_FLAG, PERM_WRITE
+from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_WRITE
 
 __all__ = ["check_drained"]
 
 CHECK_S: Final = 2.0
+_MARK: Final = DRAINED_FLAG | HAS_WORK_FLAG
 
 
 async def check_drained(
     config: BrokerConfig, admission: Admission, leftovers: Callable[[], Awaitable[list[str]]]
 ) -> float:
-    """Remove the mark if it is no longer true. Return the seconds until the next check, unless topics change first.
+    """Update the mark. Return the seconds until the next check, unless topics change first.
 
     A closed group can still get work: a reset or a new consumer group reads it again, and leaves dead letters.
     """
     if not _marked(config, admission):
         return math.inf
     began = trio.current_time()
-    if (await _is_open(config, admission) or await leftovers()) and (own := _marked(config, admission)):
-        await admission.apply([replace(own.op, sys_flag=own.sys_flag & ~DRAINED_FLAG)])
+    mark = 0
+    if not await _is_open(config, admission):
+        mark = DRAINED_FLAG | (HAS_WORK_FLAG if await leftovers() else 0)
+    if (own := _marked(config, admission)) and own.sys_flag & _MARK != mark:
+        await admission.apply([replace(own.op, sys_flag=own.sys_flag & ~_MARK | mark)])
     return max(CHECK_S, 20 * (trio.current_time() - began))  # a check scans all topics
 
 

@@ -89,6 +89,20 @@ def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
         in_cluster(scenario)()
 
 
+def test_a_replica_group_is_drained_again_once_its_later_work_is_gone():
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await reject_later(cluster, mq, a)
+        await trio.sleep(3)
+        await mq.admin.purge_topic("%DLQ%late")
+        await trio.sleep(3)
+        await a.stop()
+        assert not (await mq.admin.cluster()).missing
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
 @in_cluster
 async def test_lists_are_not_empty_because_replica_groups_have_stopped(cluster, mq, a, b):
     await mq.admin.create_topic("pay", groups=["broker-a"])

@@ -20,7 +20,7 @@ from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_tab
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
-from trimq.message.permissions import DRAINED_FLAG, PERM_READ, PERM_WRITE
+from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import BrokerData, ClusterInfo, MappingDetail, MappingItem
@@ -352,7 +352,7 @@ class Drain:
         """Let the name servers forget the replica group when it stops."""
         if own := next((config for config in self.plain if config.topicName == self.group), None):
             header = CreateTopicHeader.like(own, own.readQueueNums, own.writeQueueNums, own.perm).to_ext()
-            header["topicSysFlag"] = str(own.topicSysFlag | DRAINED_FLAG)
+            header["topicSysFlag"] = str(own.topicSysFlag & ~HAS_WORK_FLAG | DRAINED_FLAG)
             await self.session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
     async def hand_over(self) -> list[str]:
