@@ -22,6 +22,7 @@ from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_WRITE
 __all__ = ["check_drained"]
 
 CHECK_S: Final = 2.0
+CHECK_MAX_S: Final = 10.0
 _MARK: Final = DRAINED_FLAG | HAS_WORK_FLAG
 
 
@@ -40,7 +41,7 @@ async def check_drained(
         mark = DRAINED_FLAG | (HAS_WORK_FLAG if await leftovers() else 0)
     if (own := _marked(config, admission)) and own.sys_flag & _MARK != mark:
         await admission.apply([replace(own.op, sys_flag=own.sys_flag & ~_MARK | mark)])
-    return max(CHECK_S, 20 * (trio.current_time() - began))  # a check scans all topics
+    return min(max(CHECK_S, 20 * (trio.current_time() - began)), CHECK_MAX_S)  # a check scans all topics
 
 
 def _marked(config: BrokerConfig, admission: Admission) -> Topic | None:
