@@ -20,7 +20,7 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
-from trimq.admin.session import Session, in_parallel, leaders, optional
+from trimq.admin.session import Session, in_parallel, leaders, optional, read_available
 from trimq.admin.topics import readers_of
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
@@ -502,7 +502,7 @@ async def read_page(
             await scan.fill(reader, deadline)
             return scan
 
-        scans = await in_parallel(queues, begin)
+        scans = list((await read_available(queues, begin, lambda queue: queue.group)).values())
         heads: list[tuple[int, int]] = []
         found: list[Received] = []
         scanned, refilled = 0, range(len(scans))

@@ -7,7 +7,7 @@ reads from them and `Session.apply` changes them. Neither presents a partial res
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -47,6 +47,7 @@ __all__ = [
     "note_gap",
     "open_session",
     "optional",
+    "read_available",
     "read_config",
     "replicas",
     "require_all",
@@ -378,21 +379,7 @@ class Session:
         all reads have failed.
         """
         leaders = await self.leaders() if leaders is None else leaders
-        found: dict[str, T] = {}
-        failures: list[TrimqError] = []
-
-        async def one(name: str) -> None:
-            with optional(name):
-                try:
-                    found[name] = await read(self.target(name, leaders[name]))
-                except TrimqError as error:
-                    failures.append(error)
-                    raise
-
-        await in_parallel(leaders, one)
-        if failures and not found:
-            raise failures[0]
-        return {name: found[name] for name in leaders if name in found}
+        return await read_available(leaders, lambda name: read(self.target(name, leaders[name])))
 
     async def apply(
         self, change: Callable[[str], Awaitable[Changes | str | None]], targets: Mapping[str, str]
@@ -438,6 +425,27 @@ def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData
 async def in_parallel(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
     """Run `work` on each item with bounded concurrency, and return the results in order. Raises the first error."""
     return await map_concurrently(work, items, most=IN_PARALLEL_MAX)
+
+
+async def read_available(
+    items: Collection[T], read: Callable[[T], Awaitable[V]], subject: Callable[[T], str] = str
+) -> dict[T, V]:
+    """Read the items in parallel. Inside `Session.partial_results`, failures are gaps unless all items have failed."""
+    found: dict[T, V] = {}
+    failures: list[TrimqError] = []
+
+    async def one(item: T) -> None:
+        with optional(subject(item)):
+            try:
+                found[item] = await read(item)
+            except TrimqError as error:
+                failures.append(error)
+                raise
+
+    await in_parallel(items, one)
+    if failures and not found:
+        raise failures[0]
+    return {item: found[item] for item in items if item in found}
 
 
 @asynccontextmanager
