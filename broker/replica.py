@@ -26,6 +26,7 @@ import trio
 
 from broker.admin.broker import Parts, group_status
 from broker.admin.http_status import serve_pages
+from broker.admin.leftovers import Leftovers
 from broker.admin.replication import Hosting
 from broker.cluster.joining import Joining, looks_before_founding
 from broker.cluster.registration import Registration
@@ -231,7 +232,7 @@ async def open_replica(
                         await wired.parts.crashes.note_stop()
                 finally:
                     with trio.CancelScope(shield=True):
-                        await _leave(replica, registration, server)
+                        await _leave(replica, registration, wired.leftovers, server)
                 nursery.cancel_scope.cancel()
         listeners.cancel_scope.cancel()
 
@@ -293,7 +294,7 @@ async def _replicate(replicator: RaftReplicator, crashes: Crashes, *, task_statu
         raise
 
 
-async def _leave(replica: Replica, registration: Registration, server: RemotingServer) -> None:
+async def _leave(replica: Replica, registration: Registration, leftovers: Leftovers, server: RemotingServer) -> None:
     """Transfer leadership, unregister and drain. The caller shields this, so each step has its own deadline."""
     if replica.aborted:
         return
@@ -303,7 +304,7 @@ async def _leave(replica: Replica, registration: Registration, server: RemotingS
             await replica.replicator.drain()
         except ReplicatorError as error:
             log.info("leadership was not transferred", extra={"reason": str(error)})
-    await registration.unregister()
+    await registration.unregister(leftovers.is_empty)
     await server.drain()
 
 

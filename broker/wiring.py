@@ -20,6 +20,7 @@ from broker.admin.consumer_lag import ConsumerLag
 from broker.admin.failovers import Failovers
 from broker.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.admin.history import History
+from broker.admin.leftovers import Leftovers
 from broker.admin.lite import LiteAdmin
 from broker.admin.progress import ProgressAdmin
 from broker.admin.query import QueryProcessor
@@ -149,6 +150,7 @@ class Wired:
 
     dispatcher: Dispatcher
     parts: Parts
+    leftovers: Leftovers
     services: Sequence[Service]
     before_serving: Sequence[Callable[[], Awaitable[None]]]
     on_close: Sequence[Callable[[Any], None]]  # Any: a remoting or gRPC connection
@@ -262,6 +264,8 @@ class Wiring:
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
+        deferred = partial(hooks.blocks_drain.methods, self._components)
+        leftovers = add(Leftovers(config, state, replicator, queues, backlog, placements, deferred))
         moves = add(
             Moves(
                 config,
@@ -278,8 +282,6 @@ class Wiring:
                 cursors,
                 peers,
                 self.registration,
-                partial(hooks.blocks_drain.methods, self._components),
-                placements.leftovers,
             )
         )
         add(
@@ -356,7 +358,7 @@ class Wiring:
         grpc_relay.serve = dispatcher.serve
         add(LeaderTasks(replicator, counters, self._components))
         add(self.registration)
-        return self._connect(dispatcher, parts, grpc, consuming.pop_waits)
+        return self._connect(dispatcher, parts, leftovers, grpc, consuming.pop_waits)
 
     def _copier(self, task: str) -> Copier:
         return Copier(self.config, self.admission, self.clock, self.counters, task)
@@ -769,6 +771,7 @@ class Wiring:
         self,
         dispatcher: Dispatcher,
         parts: Parts,
+        leftovers: Leftovers,
         grpc: GrpcClients,
         pop_waits: PopWaits,
     ) -> Wired:
@@ -805,7 +808,7 @@ class Wiring:
             grpc.run,
             partial(self.renewal.run, grpc),
         ]
-        return Wired(dispatcher, parts, services, hooks.before_serving.methods(components), on_close)
+        return Wired(dispatcher, parts, leftovers, services, hooks.before_serving.methods(components), on_close)
 
 
 @dataclass(frozen=True, slots=True)

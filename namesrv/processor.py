@@ -524,7 +524,11 @@ class Processor:
 
     def unregister(self, request: NamesrvRequest) -> bytes:
         header = UnregisterBrokerHeader.from_ext(request.command.ext)
-        if self.table.unregister(header.broker_name, header.broker_addr, now=request.now):
+        work = request.command.ext.get("work", "none")  # for brokers that cannot check, read-only means drained
+        group = self.table.group(header.broker_name)
+        if work == "unchecked" and group is not None and group.last_leader == header.broker_addr and group.is_closed():
+            return response_to(request.command, ResponseCode.SUCCESS, ext={"checkWork": "true"})
+        if self.table.unregister(header.broker_name, header.broker_addr, now=request.now, has_work=work != "none"):
             log.info("broker unregistered", extra={"broker": header.broker_name, "addr": header.broker_addr})
             self._release_if_removed(header.broker_name)
         return response_to(request.command, ResponseCode.SUCCESS, ext=self._accounts_of(request.command))

@@ -20,8 +20,8 @@ and name servers are independent of each other.
   only with the last page: a producer would take a topic without a route for a new one. Later tables apply page by page,
   so a new leader has the routes with its first.
 - When its last replica leaves, a replica group disappears from the routes but is recorded as **missing**, so that tools
-  do not mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not recorded.
-  After a restart, the name server learns of missing groups from the others.
+  do not mistake the remaining groups for the whole cluster. A read-only group that shuts down cleanly and without work
+  is not recorded. After a restart, the name server learns of missing groups from the others.
 
 Queries have no side effects. `generation` increases with every change, so it can be used as a cache key.
 
@@ -41,7 +41,8 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
-from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_WRITE
+from trimq.message.names import is_users_topic
+from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
@@ -165,16 +166,24 @@ class BrokerGroup:
     zone: str = ""
     wiped: bool = False
     """Whether an administrator removed the write permission from all its topics, including future ones."""
+    last_leader: str = ""
+    """The address that last held id 0. Only that replica is sure to have applied all that was acknowledged."""
+    is_empty: bool = False
+    """Whether that replica has unregistered, and reported no work."""
 
     def permitted(self, queues: TopicQueues) -> TopicQueues:
         return replace(queues, perm=queues.perm & ~PERM_WRITE) if self.wiped else queues
 
-    def is_drained(self) -> bool:
-        """Return whether a drain has finished. A group that is only read-only may still have work."""
+    def is_closed(self) -> bool:
+        """Return whether the topic named after the group and all users' plain topics are read-only."""
         own = self.topics.queues.get(self.name)
-        if own is None or own.perm & PERM_WRITE:
+        if own is None or self.permitted(own).perm & PERM_WRITE:
             return False
-        return own.sys_flag & (DRAINED_FLAG | HAS_WORK_FLAG) == DRAINED_FLAG
+        return self.wiped or not any(
+            queues.perm & PERM_WRITE and is_users_topic(name, self.cluster, self.name)
+            for name, queues in self.topics.queues.items()
+            if name not in self.topics.logical
+        )
 
     def addrs(self) -> dict[int, str]:
         """Return the addresses by broker id, in ascending order."""
@@ -293,6 +302,7 @@ class RouteTable:
                 group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
             group.lineage = reg.lineage
+            group.last_leader, group.is_empty = reg.addr, False
             self._note_log(group)
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
@@ -362,14 +372,16 @@ class RouteTable:
         reg.apply_to(group.topics)
         self.generation += 1
 
-    def unregister(self, broker_name: str, addr: str, *, now: float) -> bool:
+    def unregister(self, broker_name: str, addr: str, *, now: float, has_work: bool = False) -> bool:
         """Remove a broker that is shutting down. Return False if it was not registered."""
         group = self._groups.get(broker_name)
         replica = group.find(addr) if group else None
         if group is None or replica is None:
             return False
         self._remove(group, replica, now)
-        if group.is_drained():
+        if addr == group.last_leader:
+            group.is_empty = not has_work
+        if group.is_empty and group.is_closed():
             self._missing.pop(broker_name, None)
         return True
 

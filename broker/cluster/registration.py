@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import trio
 from msgspec import structs
@@ -203,6 +203,8 @@ class _Server:
 
 _Send = Callable[[RoutePage, DataVersion, dict[str, str]], Awaitable[None]]
 """Registers with one page and these ext fields."""
+_Work = Literal["unchecked", "none", "some"]
+"""What a replica that unregisters knows of the work left in its group."""
 
 
 class _Rejected(Exception):
@@ -419,7 +421,7 @@ class Registration(Component):
             return True
         if self._replicator.node_id not in self._replicator.replicas:
             with trio.move_on_after(CALL_S):
-                await self._unregister(address)  # removed from the group, or not added yet
+                await self._unregister(address, "some")  # removed from the group, or not added yet
             return True
         if self._replicator.is_ready and self.may_lead is not None and not await self.may_lead():
             return False
@@ -647,23 +649,38 @@ class Registration(Component):
             for address in self._servers:
                 nursery.start_soon(send, address)
 
-    async def unregister(self) -> None:
-        """Unregister from all name servers before the replica stops, waiting at most a second."""
+    async def unregister(self, is_empty: Callable[[], Awaitable[bool]]) -> None:
+        """Unregister from all name servers before the replica stops. They may first ask whether its group is empty."""
         self._has_left = True
+        reached = [address for address, server in self._servers.items() if server.reached]
+        if asking := await self._unregister_from(reached, "unchecked"):
+            await self._unregister_from(asking, "none" if await is_empty() else "some")
+
+    async def _unregister_from(self, addresses: Sequence[str], work: _Work) -> list[str]:
+        """Wait at most a second. Return the name servers that ask for a check instead."""
+        asking: list[str] = []
+
+        async def send(address: str) -> None:
+            if await self._unregister(address, work):
+                asking.append(address)
+
         with trio.move_on_after(UNREGISTER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for address, server in self._servers.items():
-                    if server.reached:
-                        nursery.start_soon(self._unregister, address)
+                for address in addresses:
+                    nursery.start_soon(send, address)
+        return asking
 
-    async def _unregister(self, address: str) -> None:
+    async def _unregister(self, address: str, work: _Work) -> bool:
+        """Return whether the name server asks for a check instead."""
         header = UnregisterBrokerHeader(
             broker_name=self._config.broker_name,
             broker_addr=self._address,
             cluster_name=self._config.cluster_name,
             broker_id=self.broker_id,
         )
+        command = Command(code=RequestCode.UNREGISTER_BROKER, ext={**header.to_ext(), "work": work})
         try:
-            await self._invoke(address, Command(code=RequestCode.UNREGISTER_BROKER, ext=header.to_ext()))
+            return "checkWork" in (await self._invoke(address, command)).ext
         except TrimqError as error:
             log.debug("cannot unregister from the name server", extra={"namesrv": address, "error": str(error)})
+            return False

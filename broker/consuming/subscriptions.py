@@ -92,7 +92,7 @@ class SubscriptionRegistry(Component):
 
     @property
     def _tables(self) -> Tables:
-        return self._admission.view.tables if self._admission.admitting else self._state.tables
+        return self._admission.latest_tables
 
     def get(self, group: GroupInfo, topic: Topic) -> Subscription | None:
         """Return a group's subscription to a topic, whether stored or implied by its offsets."""

@@ -30,6 +30,7 @@ from broker.log.requests import OutcomeUnknown, PutMessage, Refused, Response, p
 from broker.log.sends import Sends
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
+from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
 from broker.replication.base import EntryFate, NotLeading, Settled, WriteOutcome
 from trimq.message.imports import REDRIVE_PREFIX
@@ -71,6 +72,11 @@ class Admission:
     def view(self) -> LeaderView:
         """The leader's view, which includes uncommitted changes. Raises `NotLeading`."""
         return self.leader_term.leading.view
+
+    @property
+    def latest_tables(self) -> Tables:
+        """The tables of `view` on a leader, and the applied ones on any other replica."""
+        return self.view.tables if self.admitting else self.state.tables
 
     # --- time
 

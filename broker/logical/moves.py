@@ -19,7 +19,7 @@ never arrives, the new owner chooses that offset itself.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated, Any, TypeAlias
@@ -27,14 +27,13 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 import trio
 
-from broker.auth.rights import CREATE_TOPIC, INSPECT
+from broker.auth.rights import CREATE_TOPIC
 from broker.cluster.catalog import shared_groups
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
-from broker.consuming.backlog import Backlog, Unprocessed
+from broker.consuming.backlog import Backlog
 from broker.consuming.consumer_groups import Leases
 from broker.consuming.cursor import Cursors
-from broker.deferred.cron_schedules import cron_schedules_of
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.handover import MovedInFlight
@@ -54,25 +53,21 @@ from broker.metadata.queue_mapping import (
 )
 from broker.metadata.row_kinds import DOUBTED_FOR, EXPIRING_RETRIES, EXPIRING_TOPICS, RESOLVED_FOR, REWOUND
 from broker.metadata.state import GroupState
-from broker.metadata.topic_rules import Use, change_conflict, conflict
-from broker.metadata.topics import LogicalTopic, Topic, topic_of
+from broker.metadata.topic_rules import change_conflict
+from broker.metadata.topics import LogicalTopic, topic_of
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
 from broker.replication.master_slave.rules import RAFT
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
-from broker.slices import Sliced
 from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, Owners, succeeded
-from broker.topics.reopening import check_drained
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
-from trimq.message.imports import REDRIVE_PREFIX
-from trimq.plural import plural
-from trimq.wire.body.base import Body, encode_body
+from trimq.wire.body.base import Body
 from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues, TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -162,8 +157,6 @@ class Moves(Component):
         cursors: Cursors,
         peers: Peers,
         registration: Registration,
-        deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
-        leftover_keys: Callable[[Sequence[Topic]], Awaitable[list[str]]],
     ) -> None:
         self._config = config
         self._state = state
@@ -178,8 +171,6 @@ class Moves(Component):
         self._leases = leases
         self._cursors = cursors
         self._peers = peers
-        self._deferred = deferred
-        self._leftover_keys = leftover_keys
         self._registration = registration
         self._name = self._config.broker_name
         self.resolved: set[str] = set()  # membership only
@@ -322,43 +313,6 @@ class Moves(Component):
             return request.success(remark="nothing to do: the index is cleaned up automatically")
         return request.success(remark=f"logical queues whose expired mapping items were dropped: {shorter}")
 
-    def _holds_work(self, topic: Topic) -> bool:
-        if topic.name in (self._config.cluster_name, self._name):  # only probes, unless a consumer group reads it
-            return bool(self._state.offsets.readers(topic.tid))
-        return names.holds_work(topic.name, self._config.cluster_name, self._name)
-
-    @route(RequestCode.LIST_LEFTOVERS, pool="remote", right=INSPECT)
-    async def leftovers(self, request: Request) -> bytes:
-        """Describe what removing this replica group would lose, apart from sealed mapping items, as a list of
-        sentences.
-        """
-        await self._replicator.barrier()
-        used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
-        keys = await self._leftover_keys(used)
-        return request.success(body=encode_body(await self._work_left() + keys))
-
-    async def _work_left(self) -> list[str]:
-        left: list[str] = []
-        # Check deferred messages first, because they move from there into the topics.
-        if [oldest for oldest in self._deferred() if await oldest() is not None]:
-            left.append("delayed messages, retries or undecided transactions are pending")
-        async for info in Sliced(self._state.topics.all(), size=32):
-            if isinstance(info, LogicalTopic):
-                if count := len(info.mapping.owned) + len(info.mapping.leaving):
-                    left.append(f"{info.name}: logical queues not moved yet: {count}")
-            elif reason := conflict(info, Use.DRAIN):
-                left.append(reason)
-            elif self._holds_work(info):
-                queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
-                unread = await self._backlog.unprocessed(info, [(queue, 0, queue.bounds()[1]) for queue in queues])
-                if unread.messages:
-                    left.append(_describe_unread(info.name, unread))
-        for row in cron_schedules_of(self._state.tables):
-            is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
-            remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
-            left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
-        return left
-
     # --- the old owner
 
     async def _move(self, topic: str, away: Mapping[int, ChainItem], *, gap: bool) -> None:
@@ -398,7 +352,7 @@ class Moves(Component):
 
     @leader_task
     async def run_term(self) -> None:
-        """Hand over sealed queues, clean up the chains and keep the drain's mark true, for one leader term."""
+        """Hand over sealed queues and clean up the chains, for one leader term."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_cleanup)
             busy: set[tuple[str, str]] = set()  # membership only
@@ -411,8 +365,7 @@ class Moves(Component):
                         if (info.name, group) not in busy:
                             busy.add((info.name, group))
                             nursery.start_soon(self._keep_handing_over, info.name, group, busy)
-                with trio.move_on_after(await check_drained(self._config, self._admission, self._work_left)):
-                    await changed.wait()
+                await changed.wait()
 
     async def _keep_handing_over(self, topic: str, group: str, busy: set[tuple[str, str]]) -> None:
         logged = False
@@ -660,13 +613,3 @@ def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
     if item.gen != last.generation or last.start != UNDECIDED or item.logicOffset < chain[-2].end:
         raise _bad(f"the mapping of queue {queue} conflicts with the stored one: run the command again")
     return decided(chain, item.logicOffset)
-
-
-def _describe_unread(topic: str, unread: Unprocessed) -> str:
-    group = topic.removeprefix(names.DLQ_PREFIX)
-    if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
-        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}"
-    return (
-        f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
-        f" them again, `trimq dlq purge {group}` discards them in all replica groups)"
-    )

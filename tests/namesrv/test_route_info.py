@@ -8,7 +8,6 @@ import pytest
 
 from namesrv import route_info
 from namesrv.route_info import BrokerRegistration, DataVersion, RouteTable, TableFull, TopicQueues
-from trimq.message.permissions import DRAINED_FLAG
 
 QUEUES = TopicQueues(4, 4, 6)
 TWO = {"T": QUEUES, "U": TopicQueues(8, 8, 6)}
@@ -292,7 +291,7 @@ def test_a_group_is_missing_from_its_last_replica_leaving_until_it_returns() -> 
 
 
 def test_a_drained_group_is_missing_only_if_it_crashed() -> None:
-    drained = reg(topics={"broker-a": TopicQueues(1, 1, 4, DRAINED_FLAG)})
+    drained = reg(topics={"broker-a": TopicQueues(1, 1, 4)})
     table = reported(RouteTable(), drained)
     table.unregister("broker-a", "h1:1", now=0)
     assert missing(table) == []
@@ -300,6 +299,18 @@ def test_a_drained_group_is_missing_only_if_it_crashed() -> None:
     assert missing(table) == ["broker-a"]
     assert table.forget("broker-a")
     assert missing(table) == []
+
+
+@pytest.mark.parametrize("leader", ["crashes", "has work", "is empty"])
+def test_only_its_last_leader_knows_that_a_group_is_empty(leader) -> None:
+    table = reported(RouteTable(), reg(topics={"broker-a": TopicQueues(1, 1, 4)}))
+    table.register(reg("h2:1", 1), conn_id=2, now=0)
+    if leader == "crashes":
+        table.connection_closed(1, now=0)
+    else:
+        table.unregister("broker-a", "h1:1", now=0, has_work=leader == "has work")
+    table.unregister("broker-a", "h2:1", now=0, has_work=leader == "is empty")
+    assert missing(table) == ([] if leader == "is empty" else ["broker-a"])
 
 
 def test_only_the_newest_missing_groups_are_kept() -> None:

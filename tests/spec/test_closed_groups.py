@@ -7,11 +7,12 @@ import trio
 
 from broker.cluster.idempotency.placement import Placements
 from broker.metadata.idempotency import PLACEMENTS
-from tests.spec.catalog import in_cluster
-from tests.spec.deployment import simulated_tools
+from tests.spec.catalog import Cluster, Machine, in_cluster
+from tests.spec.deployment import Setup, simulated_tools
 from trimq import DeadLetter, Message, Queue, Start
 from trimq.admin.placement import Drain, Placement
 from trimq.errors import NoRoute
+from trimq.sim import run_simulation
 
 
 async def duplicates(cluster, topic="pay"):
@@ -37,6 +38,7 @@ async def configure_read_only(cluster, mq, a):
 
 
 async def begin_drain(cluster, mq, a):
+    await a_message(cluster, mq)
     assert await drain(mq, 1)
 
 
@@ -45,19 +47,13 @@ async def reopen(cluster, mq, a):
     assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-a", "-p", "6")).ok
 
 
-async def begin_second_drain(cluster, mq, a):
-    await reopen(cluster, mq, a)
-    await begin_drain(cluster, mq, a)
-
-
 async def close_by_hand(cluster, mq, a):
     for topic in "pay", "broker-a":
         assert (await cluster.command("admin", "updateTopic", "-t", topic, "-b", "broker-a", "-p", "4")).ok
 
 
 async def reject_later(cluster, mq, a):
-    async with mq.producer() as producer:
-        await producer.send(Message(topic="pay", body=b"x"), queue=Queue("pay", "broker-a", 0))
+    await a_message(cluster, mq)
     async with mq.pop("pay", group="early", start=Start.FIRST) as consumer:
         await (await anext(consumer)).ack()
     assert await drain(mq, 60) == []
@@ -67,21 +63,52 @@ async def reject_later(cluster, mq, a):
 
 async def lend_a_queue(cluster, mq, a):
     assert await drain(mq, 60) == []
-    for owner in "broker-a", "broker-b":
-        await (await Placement.of(mq.admin.session, "logical")).change({0: owner})
+    await a_moved_queue(cluster, mq)
 
 
-@pytest.mark.parametrize(
-    "close",
-    [wipe, configure_read_only, close_by_hand, begin_drain, reopen, begin_second_drain, lend_a_queue, reject_later],
-)
-def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
+async def a_message(cluster, mq):
+    async with mq.producer() as producer:
+        await producer.send(Message(topic="pay", body=b"x"), queue=Queue("pay", "broker-a", 0))
+
+
+async def some_keys(cluster, mq):
+    await duplicates(cluster)
+    await mq.admin.purge_topic("pay")
+
+
+async def a_moved_queue(cluster, mq):
+    await (await Placement.of(mq.admin.session, "logical")).change({0: "broker-a"})
+    await mq.send("logical", b"x")
+    await (await Placement.of(mq.admin.session, "logical")).change({0: "broker-b"})
+
+
+async def missing(mq):
+    return [group.name for group in (await mq.admin.cluster()).missing]
+
+
+@pytest.mark.parametrize("work", [None, a_message, some_keys, a_moved_queue])
+@pytest.mark.parametrize("close", [wipe, configure_read_only, close_by_hand])
+def test_a_read_only_replica_group_is_missing_if_it_stops_with_work(close, work):
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)
+        if work:
+            await work(cluster, mq)
         await close(cluster, mq, a)
-        await trio.sleep(3)
+        await trio.sleep(1)
         await a.stop()
-        assert [group.name for group in (await mq.admin.cluster()).missing] == ["broker-a"]
+        assert await missing(mq) == (["broker-a"] if work else [])
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+@pytest.mark.parametrize("change", [begin_drain, reopen, lend_a_queue, reject_later])
+def test_a_replica_group_is_missing_if_its_drain_does_not_hold_when_it_stops(change):
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await change(cluster, mq, a)
+        await a.stop()
+        assert await missing(mq) == ["broker-a"]
         with pytest.raises(NoRoute):
             await mq.admin.cancel_schedule("pay", "settle")
 
@@ -89,13 +116,53 @@ def test_a_replica_group_is_missing_unless_its_drain_has_finished(close):
         in_cluster(scenario)()
 
 
+@pytest.mark.parametrize("gap_s", [0, 0.005, 30])
+@pytest.mark.parametrize("has_work", [False, True])
+def test_the_last_leader_of_three_replicas_reports_their_work(has_work, gap_s):
+    setup = Setup(nodes=3)
+
+    async def main(sim):
+        cluster, nodes, b = Cluster(sim, setup), list(sim.nodes), Machine(sim, 3)
+        b.group = "broker-b"
+        sim.nodes.append(b)
+        await b.boot()
+        await trio.sleep(2)
+        async with cluster.connect() as mq:
+            await mq.admin.create_topic("pay", queues=2)
+            await some_keys(cluster, mq)
+            await a_moved_queue(cluster, mq)
+            async with mq.pop("logical", group="early", start=Start.FIRST) as consumer:
+                await (await anext(consumer)).ack()
+            await reject_later(cluster, mq, None)
+            if not has_work:
+                await mq.admin.purge_topic("%DLQ%late")
+            async with trio.open_nursery() as nursery:
+                while nodes:
+                    nodes.sort(key=lambda node: node is sim.leader("broker-a"))
+                    nursery.start_soon(nodes.pop().stop)
+                    await trio.sleep(gap_s)
+            assert await missing(mq) == (["broker-a"] if has_work else [])
+
+    with simulated_tools():
+        run_simulation(main, seed=1, settings=setup.settings(groups=1), limit_s=float("inf"))
+
+
+@in_cluster
+async def test_partial_results_browse_the_running_replica_groups(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=1)
+    for _ in range(2):
+        await mq.send("pay", b"x")
+    await a.stop()
+    async with mq.admin.session.partial_results() as gaps:
+        assert [each.queue.group for each in (await mq.admin.browse("pay")).messages] == ["broker-b"]
+    assert "broker-a" in gaps
+
+
 def test_a_replica_group_is_drained_again_once_its_later_work_is_gone():
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)
         await reject_later(cluster, mq, a)
-        await trio.sleep(3)
         await mq.admin.purge_topic("%DLQ%late")
-        await trio.sleep(3)
         await a.stop()
         assert not (await mq.admin.cluster()).missing
 

@@ -20,7 +20,7 @@ from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_tab
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
-from trimq.message.permissions import DRAINED_FLAG, HAS_WORK_FLAG, PERM_READ, PERM_WRITE
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import BrokerData, ClusterInfo, MappingDetail, MappingItem
@@ -348,13 +348,6 @@ class Drain:
             handed_over(await self.hand_over())
         return steps
 
-    async def _mark_drained(self, address: str) -> None:
-        """Let the name servers forget the replica group when it stops."""
-        if own := next((config for config in self.plain if config.topicName == self.group), None):
-            header = CreateTopicHeader.like(own, own.readQueueNums, own.writeQueueNums, own.perm).to_ext()
-            header["topicSysFlag"] = str(own.topicSysFlag & ~HAS_WORK_FLAG | DRAINED_FLAG)
-            await self.session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
-
     async def hand_over(self) -> list[str]:
         """Copy this group's catalog entries to the replica groups that lack them, and describe each step."""
         known = (await self.session.cluster()).brokerAddrTable
@@ -415,8 +408,6 @@ class Drain:
                         return [f"repeat the drain for {step}" for step in steps]
                     await self.hand_over()  # consumers may have subscribed in the meantime
                 left = left or await current.left(release=True)
-                if not left:
-                    await current._mark_drained(address)
             except (BrokerError, Disconnected, NoRoute) as error:  # an election must not abort a long wait
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise

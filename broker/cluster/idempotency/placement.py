@@ -66,6 +66,7 @@ class _AdoptHeader(Header, frozen=True, kw_only=True):
     topic: str
     group: str
     """The replica group that is being drained."""
+    preview: bool = False
 
 
 @dataclass(slots=True)
@@ -151,7 +152,7 @@ class Placements(Component):
         return 0 < dict(placement.groups).get(self._name, 0) <= self._own_queues(topic)
 
     def _own_queues(self, topic: Topic) -> int:
-        return topic.write_count if takes_keys(topic.perm, route_flags(self._admission.view.tables, topic)) else 0
+        return topic.write_count if takes_keys(topic.perm, route_flags(self._admission.latest_tables, topic)) else 0
 
     # --- changing the placement
 
@@ -239,9 +240,12 @@ class Placements(Component):
 
     # --- draining
 
-    async def leftovers(self, topics: Sequence[Topic]) -> list[str]:
-        """Have the other replica groups fetch these topics' keys, and describe those that they may still lack."""
-        left, deadline = list[str](), trio.current_time() + OFFER_S
+    async def leftovers(self, topics: Sequence[Topic], *, preview: bool) -> list[str]:
+        """Have the other replica groups fetch these topics' keys, and describe those that they may still lack.
+
+        A preview only asks them, for all topics at once, and needs no leader here.
+        """
+        left, deadline = list[str](), math.inf if preview else trio.current_time() + OFFER_S
         keyed = [topic async for topic in Sliced(topics) if self._admission.state.rows.count(KEYS, tid=topic.tid)]
         if not keyed:
             return left
@@ -254,7 +258,7 @@ class Placements(Component):
             for done, topic in enumerate(keyed):
                 if done and trio.current_time() >= deadline:
                     return [*left, f"topics whose idempotency keys are not handed over yet: {len(keyed) - done}"]
-                if problem := await self._offer_keys(topic, addresses):
+                if problem := await self._offer_keys(topic, addresses, preview):
                     left.append(f"{topic.name}: idempotency keys are not handed over yet: {problem}")
                 else:
                     self._adopted[topic.tid] = topic
@@ -262,7 +266,7 @@ class Placements(Component):
             left.append(f"idempotency keys cannot be handed over: {_described(error)}")
         return left
 
-    async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str]) -> str:
+    async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str], preview: bool) -> str:
         """Return "" if all replica groups that now take a topic's keys have this one's, or else the obstacle."""
         if down := await self._owners.down(topic.name):
             return f"{', '.join(down)} is down"
@@ -274,7 +278,7 @@ class Placements(Component):
         for group in sorted(heirs & addresses.keys()):
             if not addresses[group]:
                 return f"{group} has no leader"
-            ext = _AdoptHeader(topic=topic.name, group=self._name).to_ext()
+            ext = _AdoptHeader(topic=topic.name, group=self._name, preview=preview).to_ext()
             response = await self._sources.request(addresses[group], Command(code=RequestCode.ADOPT_KEYS, ext=ext))
             if response.code != ResponseCode.SUCCESS:
                 problem = f"{group}: {response.remark}"
@@ -290,6 +294,8 @@ class Placements(Component):
         if (topic := self._admission.view.topic(header.topic.encode())) is not None:
             known = self._known(topic.tid)
             if known is None or not known.is_ready or header.group in known.placement.members:
+                if header.preview:
+                    raise _unavailable("it has not fetched them")
                 self._start_check(topic)
                 raise _unavailable(self._checks[topic.tid].problem or "fetching them")
         await self._admission.settle()

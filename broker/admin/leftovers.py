@@ -1,0 +1,146 @@
+"""What the cluster would lose with this replica group.
+
+A drain asks the leader until nothing is left. A name server asks again when a read-only group stops, because that can
+still get work: a reset or a new consumer group reads it again, and leaves retries and dead letters.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+import trio
+
+from broker.auth.rights import INSPECT
+from broker.cluster.idempotency.placement import Placements
+from broker.config import BrokerConfig
+from broker.consuming.backlog import Backlog, Unprocessed
+from broker.deferred.cron_schedules import cron_schedules_of
+from broker.hooks import Component
+from broker.metadata.state import GroupState
+from broker.metadata.topic_rules import Use, conflict
+from broker.metadata.topics import LogicalTopic, Topic
+from broker.replication.base import ReplicatorError
+from broker.replication.replicator import RaftReplicator
+from broker.server.request import Refused, Request
+from broker.server.routes import route
+from broker.slices import Sliced
+from broker.store.errors import StoreError
+from broker.topics.owners import succeeded
+from broker.topics.resolver import Queues
+from trimq.errors import TrimqError
+from trimq.message import names
+from trimq.message.imports import REDRIVE_PREFIX
+from trimq.plural import plural
+from trimq.wire.body.base import encode_body
+from trimq.wire.body.route import MappingDetail
+from trimq.wire.body.topic_config import TopicConfig
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+
+__all__ = ["Leftovers"]
+
+log = logging.getLogger(__name__)
+
+LAST_CHECK_S: Final = 5.0
+"""The longest that the check delays a shutdown."""
+
+
+class Leftovers(Component):
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        replicator: RaftReplicator,
+        queues: Queues,
+        backlog: Backlog,
+        placements: Placements,
+        deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
+    ) -> None:
+        self._config = config
+        self._name = config.broker_name
+        self._state = state
+        self._replicator = replicator
+        self._queues = queues
+        self._backlog = backlog
+        self._placements = placements
+        self._deferred = deferred
+
+    @route(RequestCode.LIST_LEFTOVERS, pool="remote", right=INSPECT)
+    async def describe(self, request: Request) -> bytes:
+        """Respond with a list of sentences. It omits sealed mapping items, which a drain releases at their owners."""
+        await self._replicator.barrier()
+        keys = await self._keys_left(preview=False)
+        return request.success(body=encode_body(await self._work_left() + keys))
+
+    async def is_empty(self) -> bool:
+        """Return whether nothing is left. For a stopping replica that was the last to lead, and may no longer."""
+        left = [f"the check took more than {LAST_CHECK_S:g} s"]
+        with trio.move_on_after(LAST_CHECK_S):
+            try:
+                left = await self._work_left() or await self._keys_left(preview=True) or await self._items_left()
+            except Refused as error:
+                left = [error.remark]
+            except (ReplicatorError, StoreError, OSError, TrimqError) as error:
+                left = [str(error)]
+        if left:
+            about = {"broker": self._name, "reason": left[0]}
+            log.warning("this read-only replica group is not drained, so it counts as down if it stops", extra=about)
+        return not left
+
+    def _holds_work(self, topic: Topic) -> bool:
+        if topic.name in (self._config.cluster_name, self._name):  # only probes, unless a consumer group reads it
+            return bool(self._state.offsets.readers(topic.tid))
+        return names.holds_work(topic.name, self._config.cluster_name, self._name)
+
+    async def _work_left(self) -> list[str]:
+        left: list[str] = []
+        # Check deferred messages first, because they move from there into the topics.
+        if [oldest for oldest in self._deferred() if await oldest() is not None]:
+            left.append("delayed messages, retries or undecided transactions are pending")
+        async for info in Sliced(self._state.topics.all(), size=32):
+            if isinstance(info, LogicalTopic):
+                if count := len(info.mapping.owned) + len(info.mapping.leaving):
+                    left.append(f"{info.name}: logical queues not moved yet: {count}")
+            elif reason := conflict(info, Use.DRAIN):
+                left.append(reason)
+            elif self._holds_work(info):
+                queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
+                unread = await self._backlog.unprocessed(info, [(queue, 0, queue.bounds()[1]) for queue in queues])
+                if unread.messages:
+                    left.append(_describe_unread(info.name, unread))
+        for row in cron_schedules_of(self._state.tables):
+            is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
+            remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
+            left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
+        return left
+
+    async def _keys_left(self, *, preview: bool) -> list[str]:
+        used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
+        return await self._placements.leftovers(used, preview=preview)
+
+    async def _items_left(self) -> list[str]:
+        """Describe the first logical queue that has moved away, and whose owner may still read from here."""
+        owners = self._queues.owners
+        for info in [each for each in self._state.topics.logical.values() if each.mapping.chains]:
+            owner_of, needed = (await owners.route(info.name, max_age_s=0)).owners(), set(info.mapping.chains)
+            command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": info.name, "lo": "true"})
+            for group in sorted({owner for queue, owner in owner_of.items() if queue in needed}):
+                response = succeeded(await owners.request(info.name, group, command, for_admin=True))
+                if isinstance(detail := TopicConfig.from_json(response.body).mappingDetail, MappingDetail):
+                    chains = detail.hostedQueues.items()
+                    needed -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
+            if needed:
+                return [f"{info.name}: logical queue {min(needed)} may still have messages here"]
+        return []
+
+
+def _describe_unread(topic: str, unread: Unprocessed) -> str:
+    group = topic.removeprefix(names.DLQ_PREFIX)
+    if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
+        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}"
+    return (
+        f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
+        f" them again, `trimq dlq purge {group}` discards them in all replica groups)"
+    )
