@@ -181,6 +181,8 @@ class MessageAdmin(AdminBase):
         if queue is None:
             with optional(topic):
                 await self._routed.require_all(topic=topic)
+        elif queue.group in (await self._routed.cluster()).missing:
+            raise group_is_down(queue.group)
         return await read_page(
             self._instance,
             topic,
@@ -493,16 +495,20 @@ async def read_page(
 
         async def begin(queue: Queue) -> _Scan:
             first, end = await reader.bounds(queue)
-            ends[queue], first = end, max(first, (newer_than or {}).get(queue, 0))
+            newest, first = end, max(first, (newer_than or {}).get(queue, 0))
             if since is not None:
                 first = max(first, positions.get(queue, end) if cursor else await reader.offset_at(queue, since))
             elif cursor:
                 end = min(end, positions.get(queue, 0))
             scan = _Scan(queue, first, end, forward, step=min(READ_MAX, limit // len(queues) + 2))
             await scan.fill(reader, deadline)
+            ends[queue] = newest
             return scan
 
         scans = list((await read_available(queues, begin, lambda queue: queue.group)).values())
+        if queue is None and (skipped := [each for each in positions if each not in ends]):
+            # The next cursor would omit it, as if it had no more messages.
+            raise NoRoute(f"cannot continue in queue {skipped[0]}", advice="try again, or start from the first page")
         heads: list[tuple[int, int]] = []
         found: list[Received] = []
         scanned, refilled = 0, range(len(scans))
