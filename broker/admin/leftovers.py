@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -18,7 +19,9 @@ from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, Unprocessed
 from broker.deferred.cron_schedules import cron_schedules_of
 from broker.hooks import Component
-from broker.metadata.state import GroupState
+from broker.log.admission import Admission
+from broker.metadata.ops import LEVEL_7
+from broker.metadata.row_kinds import ITEMS_RELEASED
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import LogicalTopic, Topic
 from broker.replication.base import ReplicatorError
@@ -45,13 +48,14 @@ log = logging.getLogger(__name__)
 
 LAST_CHECK_S: Final = 5.0
 """The longest that the check delays a shutdown."""
+RECORD_S: Final = 1.0
 
 
 class Leftovers(Component):
     def __init__(
         self,
         config: BrokerConfig,
-        state: GroupState,
+        admission: Admission,
         replicator: RaftReplicator,
         queues: Queues,
         backlog: Backlog,
@@ -60,7 +64,8 @@ class Leftovers(Component):
     ) -> None:
         self._config = config
         self._name = config.broker_name
-        self._state = state
+        self._admission = admission
+        self._state = admission.state
         self._replicator = replicator
         self._queues = queues
         self._backlog = backlog
@@ -72,7 +77,11 @@ class Leftovers(Component):
         """Respond with a list of sentences. It omits sealed mapping items, which a drain releases at their owners."""
         await self._replicator.barrier()
         keys = await self._keys_left(preview=False)
-        return request.success(body=encode_body(await self._work_left() + keys))
+        left = await self._work_left() + keys
+        if not left and self._state.tables.settings.feature_level >= LEVEL_7:
+            await self._record_releases()
+        await self._admission.settle()
+        return request.success(body=encode_body(left))
 
     async def is_empty(self) -> bool:
         """Return whether nothing is left. For a stopping replica that was the last to lead, and may no longer."""
@@ -120,20 +129,46 @@ class Leftovers(Component):
         used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
         return await self._placements.leftovers(used, preview=preview)
 
+    # --- logical queues that have moved away
+
     async def _items_left(self) -> list[str]:
-        """Describe the first logical queue that has moved away, and whose owner may still read from here."""
-        owners = self._queues.owners
-        for info in [each for each in self._state.topics.logical.values() if each.mapping.chains]:
-            owner_of, needed = (await owners.route(info.name, max_age_s=0)).owners(), set(info.mapping.chains)
-            command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": info.name, "lo": "true"})
-            for group in sorted({owner for queue, owner in owner_of.items() if queue in needed}):
-                response = succeeded(await owners.request(info.name, group, command, for_admin=True))
-                if isinstance(detail := TopicConfig.from_json(response.body).mappingDetail, MappingDetail):
-                    chains = detail.hostedQueues.items()
-                    needed -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
-            if needed:
-                return [f"{info.name}: logical queue {min(needed)} may still have messages here"]
+        for info in self._unreleased():
+            if queues := await self._referenced_queues(info):
+                return [f"{info.name}: logical queue {min(queues)} may still have messages here"]
         return []
+
+    async def _record_releases(self) -> None:
+        """Spare the last check its requests, because the owners may be down by then. It asks about any that remain."""
+        with trio.move_on_after(RECORD_S), suppress(Refused):
+            for info in self._unreleased():
+                if await self._referenced_queues(info):
+                    break
+                if info.tid in self._admission.view.tables.topics.by_id:
+                    self._admission.put_ops([ITEMS_RELEASED.put(info.tid, _generations(info))])
+
+    def _unreleased(self) -> list[LogicalTopic]:
+        return [
+            info
+            for info in self._state.topics.logical.values()
+            if info.mapping.chains and self._state.rows.get(ITEMS_RELEASED, info.tid) != _generations(info)
+        ]
+
+    async def _referenced_queues(self, info: LogicalTopic) -> set[int]:
+        """Return the queues whose owner has a mapping item in this replica group, or is unknown."""
+        owners = self._queues.owners
+        owner_of, queues = (await owners.route(info.name, max_age_s=0)).owners(), set(info.mapping.chains)
+        command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": info.name, "lo": "true"})
+        for group in sorted({owner for queue, owner in owner_of.items() if queue in queues}):
+            response = succeeded(await owners.request(info.name, group, command, for_admin=True))
+            if isinstance(detail := TopicConfig.from_json(response.body).mappingDetail, MappingDetail):
+                chains = detail.hostedQueues.items()
+                queues -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
+        return queues
+
+
+def _generations(info: LogicalTopic) -> int:
+    """Return a number that grows whenever a queue moves to or from this replica group."""
+    return sum(chain[-1].generation for chain in info.mapping.chains.values())
 
 
 def _describe_unread(topic: str, unread: Unprocessed) -> str:

@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.metadata.rows import NUMBER, Part, RowKind, SingleRow, as_bytes, packed
+from broker.metadata.rows import FLAG, NUMBER, Part, RowKind, SingleRow, as_bytes, packed
 from trimq import typed_values
 from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS, WINDOW_MAX_MS, Placement, StoredRow
 
-__all__ = ["KEYS", "KEY_TIME", "PLACEMENTS", "KeyPlacement", "RememberedKey", "window_ms"]
+__all__ = ["KEYS", "KEYS_ADOPTED", "KEY_TIME", "PLACEMENTS", "KeyPlacement", "RememberedKey", "window_ms"]
 
 
 class RememberedKey(NamedTuple):
@@ -41,6 +41,8 @@ KEYS: Final = RowKind[tuple[int, str], RememberedKey](
 KEY_TIME: Final = SingleRow("idempotency", "time", NUMBER)
 """How long leaders have held keys, in milliseconds, as last written. No wall clock affects it."""
 PLACEMENTS: Final = RowKind[int, KeyPlacement]("key placement", (Part.TOPIC,), packed(KeyPlacement))
+KEYS_ADOPTED: Final = RowKind[int, bool]("keys adopted", (Part.TOPIC,), FLAG)
+"""The topics whose keys a drain has handed over, until this replica group is in their placement again."""
 
 
 def window_ms(attributes: Mapping[str, str]) -> int:

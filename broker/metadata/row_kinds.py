@@ -16,7 +16,7 @@ import msgspec
 from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.charges import CHARGES
 from broker.metadata.holds import HOLDS
-from broker.metadata.idempotency import KEY_TIME, KEYS, PLACEMENTS
+from broker.metadata.idempotency import KEY_TIME, KEYS, KEYS_ADOPTED, PLACEMENTS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
@@ -35,6 +35,7 @@ __all__ = [
     "EXPIRING_TOPICS",
     "FAILOVERS",
     "HIGHEST_OLD_TOPIC",
+    "ITEMS_RELEASED",
     "KINDS",
     "KINDS_ELSEWHERE",
     "LITE_DELETED",
@@ -69,6 +70,8 @@ __all__ = [
 
 WRITABLE_UNTIL: Final = RowKind[int, int]("writable until", (Part.TOPIC,), NUMBER)
 """The log time until which a topic that has lost its write permission still accepts sends."""
+ITEMS_RELEASED: Final = RowKind[int, int]("items released", (Part.TOPIC,), NUMBER)
+"""The sum of a logical topic's generations here, when a drain found that no owner referred to this replica group."""
 
 HIGHEST_OLD_TOPIC: Final = SingleRow("key rule", "highest", NUMBER)
 """The highest topic id assigned by a version that placed message groups by CRC-32."""
@@ -235,6 +238,8 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     LOCK_SILENCE,
     MEMBER_SILENCE,
     PLACEMENTS,
+    KEYS_ADOPTED,
+    ITEMS_RELEASED,
     REDRIVEN,
     REWOUND,
     SAVEPOINTS,

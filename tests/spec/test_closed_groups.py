@@ -72,7 +72,9 @@ async def a_message(cluster, mq):
 
 
 async def some_keys(cluster, mq):
-    await duplicates(cluster)
+    async with cluster.connect() as sender:
+        for _ in range(8):
+            await sender.send("pay", b"x", idempotency_key=str(trio.current_time()))
     await mq.admin.purge_topic("pay")
 
 
@@ -136,11 +138,14 @@ def test_the_last_leader_of_three_replicas_reports_their_work(has_work, gap_s):
             await reject_later(cluster, mq, None)
             if not has_work:
                 await mq.admin.purge_topic("%DLQ%late")
+            await b.stop()
             async with trio.open_nursery() as nursery:
                 while nodes:
                     nodes.sort(key=lambda node: node is sim.leader("broker-a"))
                     nursery.start_soon(nodes.pop().stop)
                     await trio.sleep(gap_s)
+            await b.boot()
+            await trio.sleep(1)
             assert await missing(mq) == (["broker-a"] if has_work else [])
 
     with simulated_tools():
@@ -152,10 +157,30 @@ async def test_partial_results_browse_the_running_replica_groups(cluster, mq, a,
     await mq.admin.create_topic("pay", queues=1)
     for _ in range(2):
         await mq.send("pay", b"x")
+    cursor = (await mq.admin.browse("pay")).newest_cursor
     await a.stop()
     async with mq.admin.session.partial_results() as gaps:
+        with pytest.raises(NoRoute, match="cannot continue"):
+            await mq.admin.browse("pay", cursor=cursor)
         assert [each.queue.group for each in (await mq.admin.browse("pay")).messages] == ["broker-b"]
     assert "broker-a" in gaps
+
+
+@pytest.mark.parametrize("work", [some_keys, a_moved_queue])
+def test_a_drain_does_not_cover_what_is_stored_after_it(work):
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await work(cluster, mq)
+        await mq.admin.purge_topic("pay" if work is some_keys else "logical")
+        await reopen(cluster, mq, a)
+        await trio.sleep(2)  # until then, senders are told to use the placement without it
+        await work(cluster, mq)
+        await wipe(cluster, mq, a)
+        await a.stop()
+        assert await missing(mq) == ["broker-a"]
+
+    with simulated_tools():
+        in_cluster(scenario)()
 
 
 def test_a_replica_group_is_drained_again_once_its_later_work_is_gone():

@@ -21,7 +21,7 @@ from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.idempotency.keys import Keys
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
-from broker.metadata.idempotency import KEYS, PLACEMENTS, KeyPlacement
+from broker.metadata.idempotency import KEYS, KEYS_ADOPTED, PLACEMENTS, KeyPlacement
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.topics import Topic
 from broker.peers import Peers
@@ -197,7 +197,8 @@ class Placements(Component):
             await self._fetch_keys(topic, addresses[group], wanted)
         if check.is_outdated:
             raise _unavailable("the replica groups do not agree on its queues yet")
-        await self._admission.apply([PLACEMENTS.put(self._topic(tid).tid, KeyPlacement(wanted, is_ready=True))])
+        ready = PLACEMENTS.put(self._topic(tid).tid, KeyPlacement(wanted, is_ready=True))
+        await self._admission.apply([ready, KEYS_ADOPTED.delete(tid)] if self._name in wanted.members else [ready])
 
     def _topic(self, tid: int) -> Topic:
         if (topic := self._admission.view.tables.topics.by_id.get(tid)) is None:
@@ -243,10 +244,13 @@ class Placements(Component):
     async def leftovers(self, topics: Sequence[Topic], *, preview: bool) -> list[str]:
         """Have the other replica groups fetch these topics' keys, and describe those that they may still lack.
 
-        A preview only asks them, for all topics at once, and needs no leader here.
+        A preview only asks them, about the topics that no drain has handed over. It needs no leader here.
         """
         left, deadline = list[str](), math.inf if preview else trio.current_time() + OFFER_S
-        keyed = [topic async for topic in Sliced(topics) if self._admission.state.rows.count(KEYS, tid=topic.tid)]
+        rows = self._admission.state.rows
+        keyed = [topic async for topic in Sliced(topics) if rows.count(KEYS, tid=topic.tid)]
+        if preview:
+            keyed = [topic for topic in keyed if not rows.get(KEYS_ADOPTED, topic.tid)]
         if not keyed:
             return left
         try:
@@ -260,11 +264,16 @@ class Placements(Component):
                     return [*left, f"topics whose idempotency keys are not handed over yet: {len(keyed) - done}"]
                 if problem := await self._offer_keys(topic, addresses, preview):
                     left.append(f"{topic.name}: idempotency keys are not handed over yet: {problem}")
-                else:
-                    self._adopted[topic.tid] = topic
+                elif not preview:
+                    self._note_adopted(topic)
         except (Refused, TrimqError) as error:
             left.append(f"idempotency keys cannot be handed over: {_described(error)}")
         return left
+
+    def _note_adopted(self, topic: Topic) -> None:
+        self._adopted[topic.tid] = topic
+        if (known := self._known(topic.tid)) is not None and self._name not in known.placement.members:
+            self._admission.put_ops([KEYS_ADOPTED.put(topic.tid, True)])
 
     async def _offer_keys(self, topic: Topic, addresses: Mapping[str, str], preview: bool) -> str:
         """Return "" if all replica groups that now take a topic's keys have this one's, or else the obstacle."""
