@@ -135,6 +135,8 @@ def change_conflict(known: Topic | None, wanted: Topic) -> str:
     else:
         added = [kind for kind in _kinds(wanted) if kind not in _kinds(known)]
         if (wanted.read_queues, wanted.write_queues) != (known.read_queues, known.write_queues):
+            if wanted.lite and not known.lite:
+                return f"to get lite topics, {known.name} must keep its number of queues here: {known.write_queues}"
             added.append(Use.RESIZE)
     return next(filter(None, (conflict(wanted, use) for use in added)), "")
 

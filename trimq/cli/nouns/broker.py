@@ -84,6 +84,18 @@ def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
         fail(f"the state of {', '.join(apache)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")
 
 
+async def _report_omitted(admin: Admin, broker: str | None) -> None:
+    """Warn of members that are down, which name servers do not list, and fail if their group has no leader."""
+    if broker is not None and ":" in broker:
+        return
+    reports = await admin.replica_groups(broker)
+    shared.require_observed(report for report in reports if not report.leader)
+    for report in reports:
+        for row in () if report.is_apache else shared.replica_rows(report):
+            if row.role == "unknown":
+                echo(f"warning: {report.name} {row.node} does not respond", err=True)
+
+
 @command.command("list")
 @common_options
 def list_brokers(namesrv: str, as_json: bool) -> None:
@@ -144,6 +156,7 @@ def show(group: str, namesrv: str, as_json: bool) -> None:
 async def stats(admin: Admin, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
     """Show each replica's rates, disk usage and statistics."""
     await shared.print_tables(admin.replica_stats, await admin.replicas(broker=broker), keys, as_json)
+    await _report_omitted(admin, broker)
 
 
 @command.command()
@@ -154,6 +167,7 @@ async def stats(admin: Admin, broker: str | None, keys: tuple[str, ...], as_json
 async def config(admin: Admin, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
     """Show each replica's configuration."""
     await shared.print_tables(admin.replica_config, await admin.replicas(broker=broker), keys, as_json)
+    await _report_omitted(admin, broker)
 
 
 @command.command("set")
