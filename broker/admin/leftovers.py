@@ -18,7 +18,7 @@ from broker.cluster.idempotency.placement import Placements
 from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, Unprocessed
 from broker.deferred.cron_schedules import cron_schedules_of
-from broker.hooks import Component
+from broker.hooks import Component, on_term_begin
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.row_kinds import ITEMS_RELEASED
@@ -71,6 +71,11 @@ class Leftovers(Component):
         self._backlog = backlog
         self._placements = placements
         self._deferred = deferred
+        self._has_led = False
+
+    @on_term_begin
+    def begin_term(self) -> None:
+        self._has_led = True
 
     @route(RequestCode.LIST_LEFTOVERS, pool="remote", right=INSPECT)
     async def describe(self, request: Request) -> bytes:
@@ -85,6 +90,8 @@ class Leftovers(Component):
 
     async def is_empty(self) -> bool:
         """Return whether nothing is left. For a stopping replica that was the last to lead, and may no longer."""
+        if not self._has_led:  # an earlier process at its address did, perhaps with another disk
+            return False
         left = [f"the check took more than {LAST_CHECK_S:g} s"]
         with trio.move_on_after(LAST_CHECK_S):
             try:

@@ -40,6 +40,8 @@ STORED = [
     (kinds.EXPIRING_TOPICS, "jobs", True, ProgressPut("expiring", "jobs", 1)),
     (kinds.KINDS_ELSEWHERE, "T", {"b": "x", "a": "y"}, ProgressPut("topic kind", "T", b"\x82\xa1a\xa1y\xa1b\xa1x")),
     (kinds.KINDS_ELSEWHERE, "T", {}, ProgressPut("topic kind", "T", b"")),
+    (kinds.ITEMS_RELEASED, 3, 2, ProgressPut("items released", 3, 2)),
+    (kinds.KEYS_ADOPTED, 3, True, ProgressPut("keys adopted", 3, 1)),
     (kinds.LITE_DELETED, 5, True, ProgressPut("lite deleted", 5, 1)),
     (kinds.LITE_SILENCE, (5, "a b"), 9, ProgressPut("lite silence", "5 a b", 9)),
     (kinds.SENT_BACK, (5, 7), 1_031, ProgressPut("sent back", "5 7", 1_031)),

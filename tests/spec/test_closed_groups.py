@@ -183,6 +183,64 @@ def test_a_drain_does_not_cover_what_is_stored_after_it(work):
         in_cluster(scenario)()
 
 
+def test_a_hand_over_of_keys_is_outdated_once_the_write_permission_returns():
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await some_keys(cluster, mq)
+        await wipe(cluster, mq, a)
+        preview = await Drain.of(mq.admin.session, "broker-a")
+        assert await preview.left()
+        await trio.sleep(3)
+        assert not await preview.left()
+        assert (await cluster.command("admin", "addWritePerm", "-b", "broker-a")).ok
+        await trio.sleep(3)
+        await some_keys(cluster, mq)
+        await wipe(cluster, mq, a)
+        await a.stop()
+        assert await missing(mq) == ["broker-a"]
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+def test_a_blank_disk_at_the_last_leaders_address_is_no_sign_of_an_empty_replica_group():
+    setup = Setup(nodes=3)
+
+    async def main(sim):
+        cluster = Cluster(sim, setup)
+        first, second, leader = sorted(sim.nodes, key=lambda node: node is sim.leader("broker-a"))
+        async with cluster.connect() as mq:
+            await mq.admin.create_topic("pay", queues=2)
+            await a_message(cluster, mq)
+            await wipe(cluster, mq, None)
+            await first.stop()
+            await leader.kill()
+            leader.disks["broker-a"].wipe()
+            await leader.start()
+            await trio.sleep(5)
+            await leader.stop()
+            await second.stop()
+            assert await missing(mq) == ["broker-a"]
+
+    with simulated_tools():
+        run_simulation(main, seed=1, settings=setup.settings(groups=1), limit_s=float("inf"))
+
+
+def test_statistics_name_the_replicas_that_they_lack():
+    setup = Setup(nodes=3)
+
+    async def main(sim):
+        for node, has_leader in zip(sim.nodes[:2], [True, False], strict=True):
+            await node.stop()
+            await trio.sleep(10)
+            output = await Cluster(sim, setup).command("broker", "stats")
+            assert output.ok == has_leader
+            assert (node.name if has_leader else node.ip) in output.errors
+
+    with simulated_tools():
+        run_simulation(main, seed=1, settings=setup.settings(groups=1), limit_s=float("inf"))
+
+
 def test_a_replica_group_is_drained_again_once_its_later_work_is_gone():
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)

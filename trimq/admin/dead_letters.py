@@ -298,7 +298,7 @@ class DeadLetterAdmin(AdminBase):
         """
         topic = dlq_topic(check_group(group))
         queues = await queue_ranges(self._routed, topic, await self._routed.leaders(topic=topic))
-        if not any(each.messages for each in queues):
+        if not cursor and not any(each.messages for each in queues):
             return DeadLetterPage([], "", 0)
         progress = await self._redriven(group, queues)
 

@@ -22,7 +22,7 @@ from broker.cluster.idempotency.keys import Keys
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.metadata.idempotency import KEYS, KEYS_ADOPTED, PLACEMENTS, KeyPlacement
-from broker.metadata.ops import LEVEL_7
+from broker.metadata.ops import LEVEL_7, Op
 from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
@@ -197,8 +197,11 @@ class Placements(Component):
             await self._fetch_keys(topic, addresses[group], wanted)
         if check.is_outdated:
             raise _unavailable("the replica groups do not agree on its queues yet")
-        ready = PLACEMENTS.put(self._topic(tid).tid, KeyPlacement(wanted, is_ready=True))
-        await self._admission.apply([ready, KEYS_ADOPTED.delete(tid)] if self._name in wanted.members else [ready])
+        ops: list[Op] = [PLACEMENTS.put(self._topic(tid).tid, KeyPlacement(wanted, is_ready=True))]
+        if self._name in wanted.members:
+            self._adopted.pop(tid, None)
+            ops.append(KEYS_ADOPTED.delete(tid))
+        await self._admission.apply(ops)
 
     def _topic(self, tid: int) -> Topic:
         if (topic := self._admission.view.tables.topics.by_id.get(tid)) is None:
@@ -258,7 +261,7 @@ class Placements(Component):
                 raise _unavailable("no name server responds")
             if addresses.keys() != self._adopters:
                 self._adopted, self._adopters = {}, set(addresses)
-            keyed = [topic for topic in keyed if self._adopted.get(topic.tid) is not topic]
+            keyed = [topic for topic in keyed if preview or self._adopted.get(topic.tid) is not topic]
             for done, topic in enumerate(keyed):
                 if done and trio.current_time() >= deadline:
                     return [*left, f"topics whose idempotency keys are not handed over yet: {len(keyed) - done}"]
