@@ -203,6 +203,28 @@ def test_a_hand_over_of_keys_is_outdated_once_the_write_permission_returns():
         in_cluster(scenario)()
 
 
+def test_the_keys_of_a_topic_that_exists_nowhere_else_are_not_handed_over():
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2, groups=["broker-a"])
+        await some_keys(cluster, mq)
+        await wipe(cluster, mq, a)
+        await a.stop()
+        assert await missing(mq) == ["broker-a"]
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+@in_cluster
+async def test_a_page_cursor_outlasts_a_drained_replica_group(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=1)
+    cursor = (await mq.admin.browse("pay")).newest_cursor
+    assert await drain(mq, 60) == []
+    await a.stop()
+    await trio.sleep(40)
+    assert (await mq.admin.browse("pay", cursor=cursor)).cursor == ""
+
+
 def test_a_blank_disk_at_the_last_leaders_address_is_no_sign_of_an_empty_replica_group():
     setup = Setup(nodes=3)
 

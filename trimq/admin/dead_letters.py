@@ -31,7 +31,7 @@ from trimq.admin.base import AdminBase
 from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page
 from trimq.admin.retry_queues import RetryQueues
-from trimq.admin.session import Session, in_parallel, optional
+from trimq.admin.session import Session, has_gaps, in_parallel, optional
 from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, topic_table
 from trimq.client.connection import Instance
 from trimq.client.encoding import prepare_stored
@@ -298,7 +298,7 @@ class DeadLetterAdmin(AdminBase):
         """
         topic = dlq_topic(check_group(group))
         queues = await queue_ranges(self._routed, topic, await self._routed.leaders(topic=topic))
-        if not cursor and not any(each.messages for each in queues):
+        if not any(each.messages for each in queues) and not (cursor and has_gaps()):
             return DeadLetterPage([], "", 0)
         progress = await self._redriven(group, queues)
 

@@ -20,7 +20,7 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
-from trimq.admin.session import Session, in_parallel, leaders, optional, read_available
+from trimq.admin.session import Session, has_gaps, in_parallel, leaders, optional, read_available
 from trimq.admin.topics import readers_of
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
@@ -506,7 +506,7 @@ async def read_page(
             return scan
 
         scans = list((await read_available(queues, begin, lambda queue: queue.group)).values())
-        if queue is None and (skipped := [each for each in positions if each not in ends]):
+        if queue is None and has_gaps() and (skipped := [each for each in positions if each not in ends]):
             # The next cursor would omit it, as if it had no more messages.
             raise NoRoute(f"cannot continue in queue {skipped[0]}", advice="try again, or start from the first page")
         heads: list[tuple[int, int]] = []

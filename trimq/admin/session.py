@@ -40,6 +40,7 @@ __all__ = [
     "ReplicaAddress",
     "Session",
     "all_groups",
+    "has_gaps",
     "if_supported",
     "in_parallel",
     "leader_of",
@@ -103,6 +104,11 @@ class _Gaps:
 
 
 _gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
+
+
+def has_gaps() -> bool:
+    """Return whether the enclosing `Session.partial_results` has skipped anything so far."""
+    return (gaps := _gaps.get()) is not None and bool(gaps.reasons)
 
 
 def note_gap(subject: str, error: TrimqError) -> None:

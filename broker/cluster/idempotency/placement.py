@@ -287,6 +287,8 @@ class Placements(Component):
         if self._name in heirs:
             return "the topic is still writable here"
         heirs = heirs or {each.brokerName for each in found.queueDatas}  # any of them may become writable again
+        if heirs.isdisjoint(addresses):
+            return "no other replica group has the topic"
         for group in sorted(heirs & addresses.keys()):
             if not addresses[group]:
                 return f"{group} has no leader"

@@ -222,6 +222,7 @@ CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG, Code.GET_CATALOG_CHANGES, Code.
 
 OF_OPERATORS = (
     *(f"broker.admin.{name}" for name in ("accounts", "broker", "groups", "lite", "progress", "replication", "topics")),
+    "broker.admin.leftovers",
     "broker.logical.moves",
     "broker.logical.ownership",
     "broker.cluster.catalog",
