@@ -49,6 +49,7 @@ log = logging.getLogger(__name__)
 LAST_CHECK_S: Final = 5.0
 """The longest that the check delays a shutdown."""
 RECORD_S: Final = 1.0
+"""For how long one request of a drain records releases. Its next request continues."""
 
 
 class Leftovers(Component):
@@ -84,7 +85,7 @@ class Leftovers(Component):
         keys = await self._keys_left(preview=False)
         left = await self._work_left() + keys
         if not left and self._state.tables.settings.feature_level >= LEVEL_7:
-            await self._record_releases()
+            left = await self._record_releases()
         await self._admission.settle()
         return request.success(body=encode_body(left))
 
@@ -144,14 +145,15 @@ class Leftovers(Component):
                 return [f"{info.name}: logical queue {min(queues)} may still have messages here"]
         return []
 
-    async def _record_releases(self) -> None:
-        """Spare the last check its requests, because the owners may be down by then. It asks about any that remain."""
-        with trio.move_on_after(RECORD_S), suppress(Refused):
+    async def _record_releases(self) -> list[str]:
+        """Spare the last check its requests, because the owners may be down by then. Describe what remains."""
+        with trio.move_on_after(RECORD_S) as timeout, suppress(Refused):
             for info in self._unreleased():
                 if await self._referenced_queues(info):
                     break
                 if info.tid in self._admission.view.tables.topics.by_id:
                     self._admission.put_ops([ITEMS_RELEASED.put(info.tid, _generations(info))])
+        return ["checking that no logical queue refers to this replica group"] if timeout.cancelled_caught else []
 
     def _unreleased(self) -> list[LogicalTopic]:
         return [

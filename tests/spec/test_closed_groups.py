@@ -216,9 +216,14 @@ def test_the_keys_of_a_topic_that_exists_nowhere_else_are_not_handed_over():
 
 
 @in_cluster
-async def test_a_page_cursor_outlasts_a_drained_replica_group(cluster, mq, a, b):
+async def test_a_page_cursor_skips_only_queues_that_no_longer_exist(cluster, mq, a, b):
     await mq.admin.create_topic("pay", queues=1)
     cursor = (await mq.admin.browse("pay")).newest_cursor
+    update = "admin", "updateTopic", "-t", "pay", "-b", "broker-a", "-p"
+    assert (await cluster.command(*update, "2")).ok
+    with pytest.raises(NoRoute, match="cannot continue"):
+        await mq.admin.browse("pay", cursor=cursor)
+    assert (await cluster.command(*update, "6")).ok
     assert await drain(mq, 60) == []
     await a.stop()
     await trio.sleep(40)
@@ -298,7 +303,8 @@ async def test_lists_are_not_empty_because_replica_groups_have_stopped(cluster, 
 
 @in_cluster
 async def test_idempotency_keys_outlast_a_drain(cluster, mq, a, b):
-    topics = "both", "one", "logical", "closed"
+    topics = "both", "one", "logical", "closed", "closed-in-one"
+    await mq.admin.create_topic("closed-in-one", queues=2, groups=["broker-a"])
     await mq.admin.create_topic("closed", queues=2)
     await mq.admin.create_topic("both", queues=2)
     await mq.admin.create_topic("one", queues=2, groups=["broker-a"])
@@ -306,13 +312,18 @@ async def test_idempotency_keys_outlast_a_drain(cluster, mq, a, b):
     for topic in topics:
         assert await duplicates(cluster, topic) == 0
         await mq.admin.purge_topic(topic)
-    update = "admin", "updateTopic", "-t", "closed", "-c", "DefaultCluster", "-p"
-    assert (await cluster.command(*update, "4")).ok
+
+    async def permit(topic, perm, *where):
+        assert (await cluster.command("admin", "updateTopic", "-t", topic, "-p", perm, *where)).ok
+
+    await permit("closed", 4, "-c", "DefaultCluster")
+    await permit("closed-in-one", 4, "-b", "broker-a")
     assert await drain(mq, 60) == []
     await a.stop()
-    assert (await cluster.command(*update, "6")).ok
+    for topic in "closed", "closed-in-one":
+        await permit(topic, 6, "-c", "DefaultCluster")
     assert not (await mq.admin.cluster()).missing
-    assert [await duplicates(cluster, topic) for topic in topics] == [8] * 4
+    assert [await duplicates(cluster, topic) for topic in topics] == [8] * 5
 
 
 @pytest.mark.parametrize("close", [wipe, configure_read_only])

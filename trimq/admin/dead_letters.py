@@ -309,7 +309,7 @@ class DeadLetterAdmin(AdminBase):
             it = letter(message)
             return contains in it.body and (not reason or it.has_reason(*reason)) and not (only_open and it.redriven)
 
-        page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
+        page = await read_page(self._routed, self._instance, topic, matches, limit=limit, cursor=cursor)
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
 
     async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:

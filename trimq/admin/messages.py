@@ -20,7 +20,7 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
-from trimq.admin.session import Session, has_gaps, in_parallel, leaders, optional, read_available
+from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
 from trimq.admin.topics import readers_of
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
@@ -184,6 +184,7 @@ class MessageAdmin(AdminBase):
         elif queue.group in (await self._routed.cluster()).missing:
             raise group_is_down(queue.group)
         return await read_page(
+            self._routed,
             self._instance,
             topic,
             lambda message: contains in message.body,
@@ -474,6 +475,7 @@ class _Scan:
 
 
 async def read_page(
+    session: Session,
     instance: Instance,
     topic: str,
     matches: Callable[[Received], bool],
@@ -506,9 +508,8 @@ async def read_page(
             return scan
 
         scans = list((await read_available(queues, begin, lambda queue: queue.group)).values())
-        if queue is None and has_gaps() and (skipped := [each for each in positions if each not in ends]):
-            # The next cursor would omit it, as if it had no more messages.
-            raise NoRoute(f"cannot continue in queue {skipped[0]}", advice="try again, or start from the first page")
+        if queue is None and (skipped := [each for each in positions if each not in ends]):
+            await _require_removed(session, topic, skipped)
         heads: list[tuple[int, int]] = []
         found: list[Received] = []
         scanned, refilled = 0, range(len(scans))
@@ -526,6 +527,16 @@ async def read_page(
                 await scans[number].fill(reader, deadline)
     left = {it.queue: it.position for it in scans if it.buffer or it.stalled}
     return MessagePage(found, _write_cursor(left), scanned, ends)
+
+
+async def _require_removed(session: Session, topic: str, skipped: Sequence[Queue]) -> None:
+    """Raise `NoRoute` unless these queues no longer exist. The next cursor omits them, as if they had been read."""
+    route, cluster = await session.route(topic), await session.cluster()
+    counts = {each.brokerName: each.readQueueNums for each in route.queueDatas} if route else {}
+    leaderless = {name for name, each in cluster.brokerAddrTable.items() if not leader_of(each)}
+    for queue in skipped:
+        if queue.group in (LOGICAL_GROUP, *cluster.missing, *leaderless) or queue.id < counts.get(queue.group, 0):
+            raise NoRoute(f"cannot continue in queue {queue}", advice="try again, or start from the first page")
 
 
 def _write_cursor(positions: Mapping[Queue, int]) -> str:

@@ -322,24 +322,26 @@ class Drain:
             if not preview and wanted != placement.owners:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
-        for config in [config for config in self.plain if config.perm & PERM_WRITE]:
+        for config in self.plain:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
-            name, perms = config.topicName, {self.group: config.perm & ~PERM_WRITE}
+            name, is_open, perms = config.topicName, config.perm & PERM_WRITE, dict[str, int]()
             route = await self.session.route(name)
             having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}
-            if name not in (DEFAULT_TOPIC, self.group) and not any(
-                having.get(other, 0) & PERM_WRITE for other in self.others
-            ):
+            # A read-only topic needs an heir too, for its idempotency keys.
+            has_heir = any(having[other] & PERM_WRITE or not is_open for other in self.others if other in having)
+            if name not in (DEFAULT_TOPIC, self.group) and not has_heir:
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:
                     raise BadRequest(
                         f"topic {name} is not writable in any other replica group",
                         advice="make it writable in one with trimq topic update",
                     )
-                perms = {heir: config.perm, **perms}
+                perms[heir] = config.perm
                 steps.append(f"{name}: created in {heir}")
-            steps.append(f"{name}: becomes read-only in {self.group}")
+            if is_open:
+                perms[self.group] = config.perm & ~PERM_WRITE
+                steps.append(f"{name}: becomes read-only in {self.group}")
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"
