@@ -135,6 +135,7 @@ class Leftovers(Component):
 
     async def _keys_left(self, *, preview: bool) -> list[str]:
         used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
+        used = [info for info in used if info.name != self._name]  # that topic goes with the replica group
         return await self._placements.leftovers(used, preview=preview)
 
     # --- logical queues that have moved away
@@ -147,13 +148,16 @@ class Leftovers(Component):
 
     async def _record_releases(self) -> list[str]:
         """Spare the last check its requests, because the owners may be down by then. Describe what remains."""
-        with trio.move_on_after(RECORD_S) as timeout, suppress(Refused):
-            for info in self._unreleased():
+        topics, deadline = self._unreleased(), trio.current_time() + RECORD_S
+        with suppress(Refused):
+            for done, info in enumerate(topics):
+                if trio.current_time() >= deadline:
+                    return [f"logical topics that are not checked yet: {len(topics) - done}"]
                 if await self._referenced_queues(info):
                     break
                 if info.tid in self._admission.view.tables.topics.by_id:
                     self._admission.put_ops([ITEMS_RELEASED.put(info.tid, _generations(info))])
-        return ["checking that no logical queue refers to this replica group"] if timeout.cancelled_caught else []
+        return []
 
     def _unreleased(self) -> list[LogicalTopic]:
         return [

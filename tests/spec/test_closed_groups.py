@@ -230,6 +230,25 @@ async def test_a_page_cursor_skips_only_queues_that_no_longer_exist(cluster, mq,
     assert (await mq.admin.browse("pay", cursor=cursor)).cursor == ""
 
 
+@in_cluster
+async def test_a_drain_does_not_copy_a_closed_topic_that_another_replica_group_has(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=1)
+    await cluster.add()
+    await trio.sleep(3)
+    await close_by_hand(cluster, mq, a)
+    work = await Drain.of(mq.admin.session, "broker-a", ["broker-c"])
+    assert not [step for step in await work.close(preview=True) if step.startswith("pay")]
+
+
+@in_cluster
+async def test_unreadable_dead_letters_are_not_reported_as_none(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=1)
+    await reject_later(cluster, mq, a)
+    assert (await cluster.command("admin", "updateTopic", "-t", "%DLQ%late", "-b", "broker-a", "-p", "2")).ok
+    with pytest.raises(NoRoute, match="cannot read the dead letters"):
+        await mq.admin.dead_letter_reasons("late")
+
+
 def test_a_blank_disk_at_the_last_leaders_address_is_no_sign_of_an_empty_replica_group():
     setup = Setup(nodes=3)
 

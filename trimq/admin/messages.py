@@ -54,6 +54,7 @@ __all__ = [
     "Transactions",
     "known_queue",
     "read_page",
+    "require_continued",
     "transactions_at",
 ]
 
@@ -183,8 +184,7 @@ class MessageAdmin(AdminBase):
                 await self._routed.require_all(topic=topic)
         elif queue.group in (await self._routed.cluster()).missing:
             raise group_is_down(queue.group)
-        return await read_page(
-            self._routed,
+        page = await read_page(
             self._instance,
             topic,
             lambda message: contains in message.body,
@@ -194,6 +194,9 @@ class MessageAdmin(AdminBase):
             cursor=cursor,
             newer_than=newer_than,
         )
+        if queue is None:
+            await require_continued(self._routed, topic, cursor, page)
+        return page
 
     async def message_at(self, queue: Queue, offset: int) -> Received:
         """Return the message at an offset. Raises `NoRoute` if there is none."""
@@ -475,7 +478,6 @@ class _Scan:
 
 
 async def read_page(
-    session: Session,
     instance: Instance,
     topic: str,
     matches: Callable[[Received], bool],
@@ -508,8 +510,6 @@ async def read_page(
             return scan
 
         scans = list((await read_available(queues, begin, lambda queue: queue.group)).values())
-        if queue is None and (skipped := [each for each in positions if each not in ends]):
-            await _require_removed(session, topic, skipped)
         heads: list[tuple[int, int]] = []
         found: list[Received] = []
         scanned, refilled = 0, range(len(scans))
@@ -529,8 +529,10 @@ async def read_page(
     return MessagePage(found, _write_cursor(left), scanned, ends)
 
 
-async def _require_removed(session: Session, topic: str, skipped: Sequence[Queue]) -> None:
-    """Raise `NoRoute` unless these queues no longer exist. The next cursor omits them, as if they had been read."""
+async def require_continued(session: Session, topic: str, cursor: str, page: MessagePage) -> None:
+    """Raise `NoRoute` if a page lacks a queue of its cursor that still exists. The next cursor would omit that."""
+    if not (skipped := [each for each in _read_cursor(topic, cursor) if each not in page.ends]):
+        return
     route, cluster = await session.route(topic), await session.cluster()
     counts = {each.brokerName: each.readQueueNums for each in route.queueDatas} if route else {}
     leaderless = {name for name, each in cluster.brokerAddrTable.items() if not leader_of(each)}

@@ -322,14 +322,18 @@ class Drain:
             if not preview and wanted != placement.owners:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
+        staying = {*self.others, *await not_drained(self.session, list(leaders))} - {self.group}
+        is_any_down = bool((await self.session.cluster()).missing)
         for config in self.plain:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
             name, is_open, perms = config.topicName, config.perm & PERM_WRITE, dict[str, int]()
             route = await self.session.route(name)
             having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}
-            # A read-only topic needs an heir too, for its idempotency keys.
-            has_heir = any(having[other] & PERM_WRITE or not is_open for other in self.others if other in having)
+            if is_open:
+                has_heir = any(having.get(other, 0) & PERM_WRITE for other in self.others)
+            else:  # it needs one only for its idempotency keys
+                has_heir = is_any_down or not staying.isdisjoint(having)
             if name not in (DEFAULT_TOPIC, self.group) and not has_heir:
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:
