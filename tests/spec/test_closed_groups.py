@@ -245,8 +245,21 @@ async def test_unreadable_dead_letters_are_not_reported_as_none(cluster, mq, a, 
     await mq.admin.create_topic("pay", queues=1)
     await reject_later(cluster, mq, a)
     assert (await cluster.command("admin", "updateTopic", "-t", "%DLQ%late", "-b", "broker-a", "-p", "2")).ok
-    with pytest.raises(NoRoute, match="cannot read the dead letters"):
+    with pytest.raises(NoRoute, match="not readable"):
         await mq.admin.dead_letter_reasons("late")
+    with pytest.raises(NoRoute, match="not readable"):
+        await mq.admin.browse("%DLQ%late")
+    assert "not readable" in (await cluster.command("dlq", "redrive", "late", "--all")).errors
+
+
+@in_cluster
+async def test_a_replica_group_that_is_down_is_no_heir_of_a_topic_that_it_lacks(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=1, groups=["broker-a"])
+    c = await cluster.add()
+    await trio.sleep(3)
+    await close_by_hand(cluster, mq, a)
+    await c.stop()
+    assert "pay: created in broker-b" in await (await Drain.of(mq.admin.session, "broker-a")).close(preview=True)
 
 
 def test_a_blank_disk_at_the_last_leaders_address_is_no_sign_of_an_empty_replica_group():

@@ -32,7 +32,7 @@ from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page, require_continued
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
-from trimq.admin.topics import QueueRange, known_route, queue_offsets, queue_ranges, topic_table
+from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, require_readable, topic_table
 from trimq.client.connection import Instance
 from trimq.client.encoding import prepare_stored
 from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms
@@ -45,7 +45,6 @@ from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
-from trimq.message.permissions import PERM_READ
 from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE, RETRIED_DLQ
 from trimq.message.record import unpack_records
 from trimq.wire.body.base import decode_body, encode_body
@@ -243,6 +242,8 @@ class DeadLetterAdmin(AdminBase):
         if await self._instance.namesrv.route(topic) is None:
             for name in groups:
                 await queue_offsets(self._routed, topic, name)
+        else:
+            await require_readable(self._routed, topic)
         async with (
             open_pull_consumer(self._instance, PullOptions()) as reader,
             open_producer(self._instance, ProducerOptions(redrive_group(group), auto_batch=False)) as producer,
@@ -312,12 +313,7 @@ class DeadLetterAdmin(AdminBase):
 
         page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
         await require_continued(self._routed, topic, cursor, page)
-        if skipped := {each.queue.group for each in queues if each.messages and each.queue not in page.ends}:
-            for part in (await known_route(self._routed, topic)).queueDatas:  # a new part may not be listed yet
-                if part.brokerName in skipped and not part.perm & PERM_READ:
-                    with optional(part.brokerName):
-                        advice = f"run trimq topic update {topic} --permission read-write"
-                        raise NoRoute(f"cannot read the dead letters in {part.brokerName}", advice=advice)
+        await require_readable(self._routed, topic)
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
 
     async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:

@@ -323,7 +323,6 @@ class Drain:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
         staying = {*self.others, *await not_drained(self.session, list(leaders))} - {self.group}
-        is_any_down = bool((await self.session.cluster()).missing)
         for config in self.plain:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
@@ -333,7 +332,7 @@ class Drain:
             if is_open:
                 has_heir = any(having.get(other, 0) & PERM_WRITE for other in self.others)
             else:  # it needs one only for its idempotency keys
-                has_heir = is_any_down or not staying.isdisjoint(having)
+                has_heir = bool(staying.intersection(having) or (await self.session.cluster(topic=name)).missing)
             if name not in (DEFAULT_TOPIC, self.group) and not has_heir:
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:

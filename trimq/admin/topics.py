@@ -63,6 +63,7 @@ __all__ = [
     "queue_offsets",
     "queue_ranges",
     "readers_of",
+    "require_readable",
     "system_topics",
     "topic_attributes",
     "topic_kind",
@@ -751,6 +752,16 @@ async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | Non
         for table in (await session.read_each(partial(queue_offsets, session, topic), at)).values()
         for mq, each in (table or {}).items()
     )
+
+
+async def require_readable(session: Session, topic: str) -> None:
+    """Raise `NoRoute` if a write-only part of the topic has messages, because readers leave out its queues."""
+    route = await session.route(topic)
+    for group in [each.brokerName for each in route.queueDatas if not each.perm & PERM_READ] if route else ():
+        with optional(group):
+            if any(each.messages for each in await queue_ranges(session, topic, await leaders(session, None, group))):
+                advice = f"run trimq topic update {topic} --permission read-write, or check brokerPermission"
+                raise NoRoute(f"{topic} has messages in {group}, but is not readable there", advice=advice)
 
 
 async def known_route(session: Session, topic: str) -> TopicRouteData:
