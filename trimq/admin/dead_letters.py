@@ -32,7 +32,14 @@ from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page, require_continued
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
-from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, require_readable, topic_table
+from trimq.admin.topics import (
+    QueueRange,
+    queue_offsets,
+    queue_ranges,
+    report_unreadable,
+    topic_table,
+    unreadable_queues,
+)
 from trimq.client.connection import Instance
 from trimq.client.encoding import prepare_stored
 from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms
@@ -242,8 +249,6 @@ class DeadLetterAdmin(AdminBase):
         if await self._instance.namesrv.route(topic) is None:
             for name in groups:
                 await queue_offsets(self._routed, topic, name)
-        else:
-            await require_readable(self._routed, topic)
         async with (
             open_pull_consumer(self._instance, PullOptions()) as reader,
             open_producer(self._instance, ProducerOptions(redrive_group(group), auto_batch=False)) as producer,
@@ -313,7 +318,7 @@ class DeadLetterAdmin(AdminBase):
 
         page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
         await require_continued(self._routed, topic, cursor, page)
-        await require_readable(self._routed, topic)
+        await _require_readable(self._instance, self._routed, group, only_open=only_open)
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
 
     async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:
@@ -411,6 +416,7 @@ class DeadLetters:
 
     async def read(self, *, again: bool = True) -> AsyncGenerator[DeadLetterMessage, None]:
         """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
+        await _require_readable(self._instance, self._session, self.group, only_open=not again)
         reader = self._reader
         for queue in await self._queues():
             first, end = await reader.bounds(queue)
@@ -471,6 +477,8 @@ class DeadLetters:
                 if message.offset == offset:
                     progress = await _progress(self._instance, self._session, self.group, queue)
                     return _dead_letter(message, redriven=offset in progress)
+        elif any(held.queue == queue for held in await unreadable_queues(self._session, self._topic)):
+            report_unreadable(queue)
         return None
 
     async def redrive(
@@ -609,6 +617,12 @@ class DeadLetters:
                 config = SubscriptionGroupConfig(groupName=name, retryQueueNums=0)
                 await put_group(self._session, replica_group, to_builtins(config))
         self._prepared.add(replica_group)
+
+
+async def _require_readable(instance: Instance, session: Session, group: str, *, only_open: bool) -> None:
+    for held in await unreadable_queues(session, dlq_topic(group)):
+        if not only_open or (await _progress(instance, session, group, held.queue)).open_in(held):
+            report_unreadable(held.queue)
 
 
 async def _each(letters: Sequence[DeadLetterMessage]) -> AsyncGenerator[DeadLetterMessage, None]:

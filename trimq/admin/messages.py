@@ -21,7 +21,7 @@ import anyio
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
 from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
-from trimq.admin.topics import readers_of, require_readable
+from trimq.admin.topics import readers_of, report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.model import Queue, Received, Tag, Timed, to_ms
@@ -196,7 +196,10 @@ class MessageAdmin(AdminBase):
         )
         if queue is None:
             await require_continued(self._routed, topic, cursor, page)
-            await require_readable(self._routed, topic)
+            for held in await unreadable_queues(self._routed, topic):
+                is_recent = since is None or held.last_ms >= to_ms(since)
+                if is_recent and held.end > (newer_than or {}).get(held.queue, 0):
+                    report_unreadable(held.queue)
         return page
 
     async def message_at(self, queue: Queue, offset: int) -> Received:

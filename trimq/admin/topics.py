@@ -63,11 +63,12 @@ __all__ = [
     "queue_offsets",
     "queue_ranges",
     "readers_of",
-    "require_readable",
+    "report_unreadable",
     "system_topics",
     "topic_attributes",
     "topic_kind",
     "topic_table",
+    "unreadable_queues",
 ]
 
 READ_WRITE = PERM_READ | PERM_WRITE
@@ -754,14 +755,20 @@ async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | Non
     )
 
 
-async def require_readable(session: Session, topic: str) -> None:
-    """Raise `NoRoute` if a write-only part of the topic has messages, because readers leave out its queues."""
-    route = await session.route(topic)
+async def unreadable_queues(session: Session, topic: str) -> list[QueueRange]:
+    """Return the write-only queues of a topic that have messages. Readers leave them out."""
+    route, found = await session.route(topic), list[QueueRange]()
     for group in [each.brokerName for each in route.queueDatas if not each.perm & PERM_READ] if route else ():
         with optional(group):
-            if any(each.messages for each in await queue_ranges(session, topic, await leaders(session, None, group))):
-                advice = f"run trimq topic update {topic} --permission read-write, or check brokerPermission"
-                raise NoRoute(f"{topic} has messages in {group}, but is not readable there", advice=advice)
+            found += await queue_ranges(session, topic, await leaders(session, None, group))
+    return [each for each in found if each.messages]
+
+
+def report_unreadable(queue: Queue) -> None:
+    """Raise `NoRoute`, or record a gap inside `Session.partial_results`."""
+    with optional(queue.group):
+        advice = f"run trimq topic update {queue.topic} --permission read-write, or check brokerPermission"
+        raise NoRoute(f"queue {queue} has messages, but is not readable", advice=advice)
 
 
 async def known_route(session: Session, topic: str) -> TopicRouteData:
