@@ -333,6 +333,7 @@ class Client {
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
       n: queue.group.name,
     };
+    if (!properties?.UNIQ_KEY) ext.newId = "true"; // so the broker need not guess whether its response has arrived
     // Retry only in this replica group, because no other could deduplicate the id.
     const response = await this.call(queue.group.name, Code.SEND, ext, bytes, { until, done: STORED });
     return { id, topic, broker: queue.group.name, queue: Number(response.ext.queueId), offset: Number(response.ext.queueOffset) };

@@ -62,6 +62,30 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Browser, L
             pytest.skip(str(error))
 
 
+@pytest.mark.parametrize(("properties", "copies"), [({}, 1), ({"UNIQ_KEY": "0A" * 16}, 2)])
+def test_a_retry_is_stored_once_although_the_broker_had_responded(stage, properties, copies) -> None:
+    """A process may die while a response waits in its gateway. With the page's own id, a repeat may be deliberate."""
+    browser, cluster, origin = stage
+    topic = f"browser-retry-{copies}"
+    create_topic(cluster.namesrv_address, topic)
+    browser.open(f"{origin}/examples/browser/?namesrv={cluster.websocket_address}")
+    browser.run(
+        """
+        const { connect } = await import(`${args[0]}/clients/js/trimq.js`);
+        const mq = await connect(args[1]);
+        const call = mq.call.bind(mq);
+        mq.call = async (...request) => { await call(...request); return call(...request); };
+        await mq.send(args[2], "paid", { properties: args[3] });
+        await mq.close();
+        """,
+        origin,
+        cluster.websocket_address,
+        topic,
+        properties,
+    )
+    assert len(stored(cluster.namesrv_address, topic).places["paid"]) == copies
+
+
 def test_a_page_sends_and_subscribes_while_leaders_are_killed(stage: tuple[Browser, LocalCluster, str]) -> None:
     browser, cluster, origin = stage
     topic = "browser-many"
