@@ -312,6 +312,7 @@ class Client {
     if (size > BODY_MAX_BYTES) throw new TrimqError(`the body has ${size} bytes, more than 4 MiB`);
     const pairs = { WAIT: "true", ...properties };
     for (const name of TRANSACTION_PROPERTIES) delete pairs[name]; // nobody would commit it
+    const isNewId = !pairs.UNIQ_KEY;
     const id = pairs.UNIQ_KEY ||= this.#nextId();
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
@@ -333,7 +334,7 @@ class Client {
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
       n: queue.group.name,
     };
-    if (!properties?.UNIQ_KEY) ext.newId = "true"; // so the broker need not guess whether its response has arrived
+    if (isNewId) ext.newId = "true"; // so the broker need not guess whether its response has arrived
     // Retry only in this replica group, because no other could deduplicate the id.
     const response = await this.call(queue.group.name, Code.SEND, ext, bytes, { until, done: STORED });
     return { id, topic, broker: queue.group.name, queue: Number(response.ext.queueId), offset: Number(response.ext.queueOffset) };

@@ -62,8 +62,8 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Browser, L
             pytest.skip(str(error))
 
 
-@pytest.mark.parametrize(("properties", "copies"), [({}, 1), ({"UNIQ_KEY": "0A" * 16}, 2)])
-def test_a_retry_is_stored_once_although_the_broker_had_responded(stage, properties, copies) -> None:
+@pytest.mark.parametrize(("has_own_id", "copies"), [(False, 1), (True, 2)])
+def test_a_retry_is_stored_once_although_the_broker_had_responded(stage, has_own_id, copies) -> None:
     """A process may die while a response waits in its gateway. With the page's own id, a repeat may be deliberate."""
     browser, cluster, origin = stage
     topic = f"browser-retry-{copies}"
@@ -75,13 +75,15 @@ def test_a_retry_is_stored_once_although_the_broker_had_responded(stage, propert
         const mq = await connect(args[1]);
         const call = mq.call.bind(mq);
         mq.call = async (...request) => { await call(...request); return call(...request); };
-        await mq.send(args[2], "paid", { properties: args[3] });
+        // The id among a received message's properties is not enumerable, and a send replaces it.
+        const properties = Object.defineProperty({}, "UNIQ_KEY", { value: "0A".repeat(16), enumerable: args[3] });
+        await mq.send(args[2], "paid", { properties });
         await mq.close();
         """,
         origin,
         cluster.websocket_address,
         topic,
-        properties,
+        has_own_id,
     )
     assert len(stored(cluster.namesrv_address, topic).places["paid"]) == copies
 

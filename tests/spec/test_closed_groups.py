@@ -251,6 +251,14 @@ async def test_unreadable_dead_letters_are_not_reported_as_none(cluster, mq, a, 
         await mq.admin.browse("%DLQ%late")
     assert "not readable" in (await cluster.command("dlq", "redrive", "late", "--all")).errors
 
+    async with mq.producer() as producer:
+        sent = await producer.send(Message(topic="pay", body=b"x"), queue=Queue("pay", "broker-b", 0))
+    async with mq.pop("pay", group="late") as consumer, await anext(consumer):
+        raise DeadLetter("declined")
+    await trio.sleep(1)
+    assert (await cluster.command("dlq", "redrive", "late", sent.id)).ok
+    assert "not readable" in (await cluster.command("dlq", "redrive", "late", sent.id)).errors
+
 
 @in_cluster
 async def test_a_replica_group_that_is_down_is_no_heir_of_a_topic_that_it_lacks(cluster, mq, a, b):

@@ -468,7 +468,10 @@ class DeadLetters:
                 if letter is None or letter.id != id:
                     return None
                 last.append(letter)
-        return max(last, key=_recency, default=None)
+        newest = max(last, key=_recency, default=None)
+        if newest is not None and newest.redriven:  # it may have failed again, in another replica group
+            await _require_readable(self._instance, self._session, self.group, only_open=True)
+        return newest
 
     async def at(self, queue: Queue, offset: int) -> DeadLetterMessage | None:
         """Return the dead letter at an offset in one of the group's dead-letter queues, or None."""
