@@ -102,6 +102,8 @@ class Owed(Feature):
         """Restart all machines at once, after a clean stop, a kill or a power loss."""
         world = self.world
         for node in world.nodes:
+            for disk in node.disks.values():
+                disk.capacity = 1 << 40  # a full disk may outlast the other faults, and would refuse this snapshot
             for replica in node.replicas():
                 await replica.store.snapshot()
         how = self.rng("restart").choice(("stop", "kill", "power"))
