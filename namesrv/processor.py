@@ -204,7 +204,7 @@ def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQu
     The keys of a compacted topic stay for as long as the replica group is down, or a tombstone would miss its value.
     """
     found = []
-    for group in table.missing(topic):
+    for group in (*table.missing(topic), *table.retired(topic)):
         running = table.route(topic)
         is_pinned = running is not None and any(pins_keys(queues.sys_flag) for _, queues in running.queues)
         queues, left_ms = group.topics.get(topic), round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000)
@@ -526,7 +526,7 @@ class Processor:
         header = UnregisterBrokerHeader.from_ext(request.command.ext)
         work = request.command.ext.get("work", "none")  # for brokers that cannot check, read-only means drained
         group = self.table.group(header.broker_name)
-        if work == "unchecked" and group is not None and group.last_leader == header.broker_addr and group.is_closed():
+        if work == "unchecked" and group and group.last_leader == header.broker_addr and self.table.is_closed(group):
             return response_to(request.command, ResponseCode.SUCCESS, ext={"checkWork": "true"})
         if self.table.unregister(header.broker_name, header.broker_addr, now=request.now, has_work=work != "none"):
             log.info("broker unregistered", extra={"broker": header.broker_name, "addr": header.broker_addr})
@@ -604,7 +604,8 @@ class Processor:
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
             body = self._routes[topic, logical] = route(found, order, as_plain=None if logical else self.table)
-        if header.logical and (absent := [group.name for group in self.table.missing(topic)]):
+        if header.logical and (self.table.missing(topic) or self.table.retired(topic)):
+            absent = [group.name for group in self.table.missing(topic)] or UNSET
             missing = _missing_queues(self.table, topic, request.now) or UNSET
             body = structs.replace(TopicRouteData.from_json(body), missingQueues=missing, downGroups=absent).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)

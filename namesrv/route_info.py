@@ -41,6 +41,7 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
+from trimq.message.keys import KEYED_S
 from trimq.message.names import is_users_topic
 from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import DataVersion
@@ -174,16 +175,15 @@ class BrokerGroup:
     def permitted(self, queues: TopicQueues) -> TopicQueues:
         return replace(queues, perm=queues.perm & ~PERM_WRITE) if self.wiped else queues
 
-    def is_closed(self) -> bool:
-        """Return whether the topic named after the group and all users' plain topics are read-only."""
-        own = self.topics.queues.get(self.name)
-        if own is None or self.permitted(own).perm & PERM_WRITE:
-            return False
-        return self.wiped or not any(
-            queues.perm & PERM_WRITE and is_users_topic(name, self.cluster, self.name)
+    def writable_topics(self) -> dict[str, TopicQueues]:
+        """Return the users' plain topics that producers are routed to here."""
+        return {
+            name: queues
             for name, queues in self.topics.queues.items()
-            if name not in self.topics.logical
-        )
+            if self.permitted(queues).perm & PERM_WRITE
+            and is_users_topic(name, self.cluster, self.name)
+            and name not in self.topics.logical
+        }
 
     def addrs(self) -> dict[int, str]:
         """Return the addresses by broker id, in ascending order."""
@@ -254,6 +254,8 @@ class RouteTable:
         self._loading: dict[int, GroupTopics] = {}
         """First tables whose last page has not arrived, by connection."""
         self._missing: dict[str, MissingGroup] = {}
+        self._retired: dict[str, MissingGroup] = {}
+        """Forgotten groups with their writable topics. They may be restarting, so their order keys wait as usual."""
         self._first_logs: dict[str, int] = {}
         """By broker name, the lineage of its first leader since an administrator last ran `forget`."""
         self.generation = 0
@@ -307,6 +309,7 @@ class RouteTable:
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
             self._missing.pop(group.name, None)
+            self._retired.pop(group.name, None)
             return Registered(True)
         leader = group.replicas.get(LEADER_ID)
         return Registered(True, master_addr=leader.addr, ha_addr=leader.ha_addr) if leader else Registered(True)
@@ -381,8 +384,8 @@ class RouteTable:
         self._remove(group, replica, now)
         if addr == group.last_leader:
             group.is_empty = not has_work
-        if group.is_empty and group.is_closed():
-            self._missing.pop(broker_name, None)
+        if group.is_empty and self.is_closed(group) and (gone := self._missing.pop(broker_name, None)):
+            self._retired[broker_name] = replace(gone, topics=group.writable_topics())
         return True
 
     def refresh(
@@ -406,6 +409,7 @@ class RouteTable:
 
     def expire(self, now: float) -> list[RegisteredReplica]:
         """Remove and return the replicas whose heartbeat has timed out."""
+        self._retired = {name: group for name, group in self._retired.items() if now < group.since + KEYED_S}
         return self._remove_where(lambda replica: replica.expires_at() <= now, now)
 
     def expect(self, name: str, cluster: str, addr: str, *, now: float) -> None:
@@ -419,6 +423,7 @@ class RouteTable:
     def forget(self, broker_name: str) -> bool:
         """Stop reporting a replica group, or its earlier log, as missing. Return False if neither was."""
         was_missing = self._missing.pop(broker_name, None) is not None
+        self._retired.pop(broker_name, None)
         had_lost_log = self.has_lost_log(broker_name)
         self._first_logs.pop(broker_name, None)
         if (group := self._groups.get(broker_name)) is not None:
@@ -509,6 +514,25 @@ class RouteTable:
         if topic:
             return [group for group in found if topic in group.topics or not group.topics]
         return [group for group in found if not self._has_returned(group)]
+
+    def is_closed(self, group: BrokerGroup) -> bool:
+        """Return whether the topic named after the group is read-only, and no plain user topic is writable only there.
+
+        `updateTopic` for a whole cluster opens topics in its drained groups too.
+        """
+        own = group.topics.queues.get(group.name)
+        if own is None or group.permitted(own).perm & PERM_WRITE:
+            return False
+        running = [each.topics.queues for each in self._groups.values() if each is not group and not each.wiped]
+        down = [each.topics for each in self._missing.values() if each.name != group.name and not each.wiped]
+        return all(
+            any(name in table and table[name].perm & PERM_WRITE for table in (*running, *down))
+            for name in group.writable_topics()
+        )
+
+    def retired(self, topic: str) -> list[MissingGroup]:
+        """Return the groups that were just forgotten although `topic` was writable there."""
+        return [group for group in self._retired.values() if topic in group.topics and group.name not in self._missing]
 
     def _has_returned(self, down: MissingGroup) -> bool:
         """A broker with an empty store at another address is no sign of that."""

@@ -30,17 +30,13 @@ from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.slices import Sliced
 from broker.store.errors import StoreError
-from broker.topics.owners import succeeded
 from broker.topics.resolver import Queues
 from trimq.errors import TrimqError
 from trimq.message import names
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.plural import plural
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.route import MappingDetail
-from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode
-from trimq.wire.command import Command
 
 __all__ = ["Leftovers"]
 
@@ -120,7 +116,7 @@ class Leftovers(Component):
             if isinstance(info, LogicalTopic):
                 if count := len(info.mapping.owned) + len(info.mapping.leaving):
                     left.append(f"{info.name}: logical queues not moved yet: {count}")
-            elif reason := conflict(info, Use.DRAIN):
+            elif reason := conflict(info, Use.DRAIN):  # even if empty: clients with older routes place keys elsewhere
                 left.append(reason)
             elif self._holds_work(info):
                 queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
@@ -170,12 +166,9 @@ class Leftovers(Component):
         """Return the queues whose owner has a mapping item in this replica group, or is unknown."""
         owners = self._queues.owners
         owner_of, queues = (await owners.route(info.name, max_age_s=0)).owners(), set(info.mapping.chains)
-        command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": info.name, "lo": "true"})
         for group in sorted({owner for queue, owner in owner_of.items() if queue in queues}):
-            response = succeeded(await owners.request(info.name, group, command, for_admin=True))
-            if isinstance(detail := TopicConfig.from_json(response.body).mappingDetail, MappingDetail):
-                chains = detail.hostedQueues.items()
-                queues -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
+            chains = (await owners.hosted_queues(info.name, group)).items()
+            queues -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
         return queues
 
 

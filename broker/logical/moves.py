@@ -69,7 +69,7 @@ from trimq.errors import BadName
 from trimq.message import names
 from trimq.wire.body.base import Body
 from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
-from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues, TopicConfig
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
@@ -264,11 +264,9 @@ class Moves(Component):
         """Raise `Refused` unless `group` owns the queues sealed for it. Their chains here miss any later move."""
         for queue in queues:
             await self._owners.after_handover(topic, queue)
-        command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": topic, "lo": "true"})
-        response = succeeded(await self._owners.request(topic, group, command, for_admin=True))
-        detail = TopicConfig.from_json(response.body).mappingDetail
+        hosted = await self._owners.hosted_queues(topic, group)
         for queue in queues:
-            if not isinstance(detail, MappingDetail) or queue not in detail.hostedQueues:
+            if queue not in hosted:
                 raise _bad(f"queue {queue} of topic {topic} was moved in the meantime: run the command again")
 
     @route(RequestCode.RELEASE_ITEMS, destructive=True)

@@ -13,7 +13,8 @@ from broker.metadata.topics import LogicalTopic
 from broker.topics.queue import QueueContext
 from trimq.errors import ConnectFailed, TrimqError
 from trimq.remoting.transfers import outlast_transfer
-from trimq.wire.body.route import ClusterInfo, TopicRouteData
+from trimq.wire.body.route import ClusterInfo, MappingDetail, MappingItem, TopicRouteData
+from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
@@ -183,6 +184,13 @@ class Owners:
                 # Drop the leader hints, which trimq's client would apply to this replica group.
                 return replace(response, ext={k: v for k, v in response.ext.items() if not k.startswith("leader")})
         raise Refused(code, f"cannot reach replica group {group}, which holds part of topic {topic}: {why}")
+
+    async def hosted_queues(self, topic: str, group: str) -> dict[int, list[MappingItem]]:
+        """Return the mapping items of the logical queues that another replica group owns. Raises `Refused`."""
+        command = Command(code=Code.GET_TOPIC_CONFIG, ext={"topic": topic, "lo": "true"})
+        response = succeeded(await self.request(topic, group, command, for_admin=True))
+        detail = TopicConfig.from_json(response.body).mappingDetail
+        return detail.hostedQueues if isinstance(detail, MappingDetail) else {}
 
     async def forward(self, command: Command, peer: str, topic: str, group: str) -> Command:
         """Forward a client's request to another replica group."""

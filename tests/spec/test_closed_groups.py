@@ -47,6 +47,21 @@ async def reopen(cluster, mq, a):
     assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-a", "-p", "6")).ok
 
 
+async def reopen_and_send(cluster, mq, a):
+    await reopen(cluster, mq, a)
+    await a_message(cluster, mq)
+
+
+async def reopen_only_there(cluster, mq, a):
+    await reopen(cluster, mq, a)
+    assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-b", "-p", "4")).ok
+
+
+async def reopen_beside_a_wiped_group(cluster, mq, a):
+    await reopen(cluster, mq, a)
+    assert (await cluster.command("admin", "wipeWritePerm", "-b", "broker-b")).ok
+
+
 async def close_by_hand(cluster, mq, a):
     for topic in "pay", "broker-a":
         assert (await cluster.command("admin", "updateTopic", "-t", topic, "-b", "broker-a", "-p", "4")).ok
@@ -104,7 +119,9 @@ def test_a_read_only_replica_group_is_missing_if_it_stops_with_work(close, work)
         in_cluster(scenario)()
 
 
-@pytest.mark.parametrize("change", [begin_drain, reopen, lend_a_queue, reject_later])
+@pytest.mark.parametrize(
+    "change", [begin_drain, reopen_and_send, reopen_only_there, reopen_beside_a_wiped_group, lend_a_queue, reject_later]
+)
 def test_a_replica_group_is_missing_if_its_drain_does_not_hold_when_it_stops(change):
     async def scenario(cluster, mq, a, b):
         await mq.admin.create_topic("pay", queues=2)
@@ -116,6 +133,54 @@ def test_a_replica_group_is_missing_if_its_drain_does_not_hold_when_it_stops(cha
 
     with simulated_tools():
         in_cluster(scenario)()
+
+
+@in_cluster
+async def test_a_drain_outlasts_an_update_of_a_topic_in_the_whole_cluster(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=2)
+    assert await drain(mq, 60) == []
+    assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-c", "DefaultCluster", "-p", "6")).ok
+    await a.stop()
+    assert await missing(mq) == []
+    assert (await mq.send("pay", b"x")).queue.group == "broker-b"
+    await trio.sleep(61)  # until then, keys wait for its return
+    assert [await duplicates(cluster) for _ in range(2)] == [0, 8]
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_order_keys_wait_a_minute_for_a_reopened_replica_group(returns):
+    async def queues(cluster):
+        async with cluster.connect(timeout=20) as mq:
+            return [(await mq.send("pay", b"x", order_key=f"k{number}")).queue for number in range(8)]
+
+    async def restart(a):
+        await trio.sleep(3)
+        await a.boot()
+
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("pay", queues=2)
+        await reopen(cluster, mq, a)
+        await a.stop()
+        if returns:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(restart, a)
+                during = await queues(cluster)
+            assert during == await queues(cluster)
+        else:
+            await trio.sleep(61)
+            assert {queue.group for queue in await queues(cluster)} == {"broker-b"}
+
+    with simulated_tools():
+        in_cluster(scenario)()
+
+
+@in_cluster
+async def test_a_replica_group_is_missing_if_compacted_keys_could_change_queues(cluster, mq, a, b):
+    await mq.admin.create_topic("prices", queues=2, compacted=True)
+    await configure_read_only(cluster, mq, a)
+    await trio.sleep(1)
+    await a.stop()
+    assert await missing(mq) == ["broker-a"]
 
 
 @pytest.mark.parametrize("gap_s", [0, 0.005, 30])

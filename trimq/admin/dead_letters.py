@@ -415,7 +415,10 @@ class DeadLetters:
         """For other groups' dead-letter topics, whether this account lacks the right to read them."""
 
     async def read(self, *, again: bool = True) -> AsyncGenerator[DeadLetterMessage, None]:
-        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
+        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones.
+
+        Raises `NoRoute` if some of them are in a queue that is down or write-only.
+        """
         await _require_readable(self._instance, self._session, self.group, only_open=not again)
         reader = self._reader
         for queue in await self._queues():

@@ -178,6 +178,8 @@ class MessageAdmin(AdminBase):
 
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
+
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only.
         """
         if queue is None:
             with optional(topic):

@@ -431,6 +431,8 @@ class Admin:
 
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
+
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only.
         """
         return self._portal.call(
             partial(
@@ -945,7 +947,10 @@ class DeadLetters:
         return self._inner.group
 
     def read(self, *, again: bool = True, timeout: float | None = None) -> Iterator[DeadLetterMessage]:
-        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
+        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones.
+
+        Raises `NoRoute` if some of them are in a queue that is down or write-only.
+        """
         return self._portal.iterate(partial(self._inner.read, again=again), timeout)
 
     def find(self, id: str, *, timeout: float | None = None) -> DeadLetterMessage | None:
