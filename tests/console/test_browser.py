@@ -151,6 +151,9 @@ def test_a_new_user_sends_a_message_finds_it_and_sees_who_consumed_it(tmp_path):
         user.browser.type("main", "/")
         user.browser.type(":focus", f"dem{ENTER}")
         assert user.text(".names") == "demo"
+        for query, is_found in [("q=say&from=1000", True), ("q=other", False), ("from=4000000000000", False)]:
+            user.go(f"messages?topic=orders&{query}")
+            assert ("9007199254740993" in in_terminal(user.text(".terminal code"))) == is_found
 
 
 def test_each_page_in_both_languages(at_shop):

@@ -149,7 +149,9 @@ export default {
   command({ all }, data) {
     if (single(all) && data?.id) return shell('message show {id} --topic {topic}', data);
     if (!all.topic) return shell('topic list');
-    return all.key ? shell('message search {topic} {key}', all) : shell('message list {topic}', all);
+    const since = all.from && new Date(+all.from).toJSON();
+    const base = all.key ? 'message search {topic} {key}' : `message list {topic}${all.q ? ' --contains {q}' : ''}`;
+    return shell(since ? `${base} --since {since}` : base, { ...all, since });
   },
   view: (data, at) => (single(at.all) ? one(data) : at.all.topic ? list(data, at) : chooseTopic(data, at)),
 };
