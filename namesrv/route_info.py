@@ -447,6 +447,7 @@ class RouteTable:
             if cluster in ("", group.cluster):
                 group.topics.drop(topic)
                 group.forget_version()  # a broker that still has the topic registers it again
+        self._release_keys(topic)
         self.generation += 1
         return True
 
@@ -460,6 +461,14 @@ class RouteTable:
             else:
                 table.drop(topic)
             self.generation += 1
+        self._release_keys(topic)
+
+    def _release_keys(self, topic: str) -> None:
+        """If a topic is gone, keep the next one with its name from waiting for the queues of retired groups."""
+        if (retired := self.retired(topic)) and self.route(topic) is None:
+            for group in retired:
+                topics = {name: queues for name, queues in group.topics.items() if name != topic}
+                self._retired[group.name] = replace(group, topics=topics)
 
     def leads_through(self, broker_name: str, conn_id: int) -> bool:
         """Return whether the leader of `broker_name` registered through this connection."""
@@ -516,7 +525,7 @@ class RouteTable:
         return [group for group in found if not self._has_returned(group)]
 
     def is_closed(self, group: BrokerGroup) -> bool:
-        """Return whether the topic named after the group is read-only, and no plain user topic is writable only there.
+        """Return whether the topic named after the group is read-only, and its writable topics are as open elsewhere.
 
         `updateTopic` for a whole cluster opens topics in its drained groups too.
         """
@@ -526,8 +535,8 @@ class RouteTable:
         running = [each.topics.queues for each in self._groups.values() if each is not group and not each.wiped]
         down = [each.topics for each in self._missing.values() if each.name != group.name and not each.wiped]
         return all(
-            any(name in table and table[name].perm & PERM_WRITE for table in (*running, *down))
-            for name in group.writable_topics()
+            any(name in table and not queues.perm & ~table[name].perm for table in (*running, *down))
+            for name, queues in group.writable_topics().items()
         )
 
     def retired(self, topic: str) -> list[MissingGroup]:

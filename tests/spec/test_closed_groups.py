@@ -52,9 +52,13 @@ async def reopen_and_send(cluster, mq, a):
     await a_message(cluster, mq)
 
 
-async def reopen_only_there(cluster, mq, a):
+async def reopen_only_there(cluster, mq, a, elsewhere="4"):
     await reopen(cluster, mq, a)
-    assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-b", "-p", "4")).ok
+    assert (await cluster.command("admin", "updateTopic", "-t", "pay", "-b", "broker-b", "-p", elsewhere)).ok
+
+
+async def leave_readable_only_there(cluster, mq, a):
+    await reopen_only_there(cluster, mq, a, elsewhere="2")
 
 
 async def reopen_beside_a_wiped_group(cluster, mq, a):
@@ -120,7 +124,16 @@ def test_a_read_only_replica_group_is_missing_if_it_stops_with_work(close, work)
 
 
 @pytest.mark.parametrize(
-    "change", [begin_drain, reopen_and_send, reopen_only_there, reopen_beside_a_wiped_group, lend_a_queue, reject_later]
+    "change",
+    [
+        begin_drain,
+        reopen_and_send,
+        reopen_only_there,
+        leave_readable_only_there,
+        reopen_beside_a_wiped_group,
+        lend_a_queue,
+        reject_later,
+    ],
 )
 def test_a_replica_group_is_missing_if_its_drain_does_not_hold_when_it_stops(change):
     async def scenario(cluster, mq, a, b):
@@ -143,8 +156,20 @@ async def test_a_drain_outlasts_an_update_of_a_topic_in_the_whole_cluster(cluste
     await a.stop()
     assert await missing(mq) == []
     assert (await mq.send("pay", b"x")).queue.group == "broker-b"
-    await trio.sleep(61)  # until then, keys wait for its return
+    await trio.sleep(61)  # until then, keys may wait for its return
     assert [await duplicates(cluster) for _ in range(2)] == [0, 8]
+
+
+@in_cluster
+async def test_a_recreated_topic_does_not_wait_for_a_forgotten_replica_group(cluster, mq, a, b):
+    await mq.admin.create_topic("pay", queues=2)
+    await reopen(cluster, mq, a)
+    await a.stop()
+    await mq.admin.delete_topic("pay")
+    await mq.admin.create_topic("pay", queues=3)
+    async with cluster.connect(timeout=5) as sender:
+        receipts = [await sender.send("pay", b"x", order_key=f"k{number}") for number in range(8)]
+    assert {each.queue.group for each in receipts} == {"broker-b"}
 
 
 @pytest.mark.parametrize("returns", [True, False])
