@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from typing import Final
 
 import trio
@@ -20,10 +19,10 @@ from broker.consuming.backlog import Backlog, Unprocessed
 from broker.deferred.cron_schedules import cron_schedules_of
 from broker.hooks import Component, on_term_begin
 from broker.log.admission import Admission
+from broker.logical.chain_items import ItemsLeft
 from broker.metadata.ops import LEVEL_7
-from broker.metadata.row_kinds import ITEMS_RELEASED
 from broker.metadata.topic_rules import Use, conflict
-from broker.metadata.topics import LogicalTopic, Topic
+from broker.metadata.topics import Topic
 from broker.replication.base import ReplicatorError
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
@@ -44,8 +43,6 @@ log = logging.getLogger(__name__)
 
 LAST_CHECK_S: Final = 5.0
 """The longest that the check delays a shutdown."""
-RECORD_S: Final = 1.0
-"""For how long one request of a drain records releases. Its next request continues."""
 
 
 class Leftovers(Component):
@@ -68,6 +65,7 @@ class Leftovers(Component):
         self._backlog = backlog
         self._placements = placements
         self._deferred = deferred
+        self._items = ItemsLeft(self._name, admission, queues.owners)
         self._has_led = False
 
     @on_term_begin
@@ -81,7 +79,7 @@ class Leftovers(Component):
         keys = await self._keys_left(preview=False)
         left = await self._work_left() + keys
         if not left and self._state.tables.settings.feature_level >= LEVEL_7:
-            left = await self._record_releases()
+            left = await self._items.record_releases()
         await self._admission.settle()
         return request.success(body=encode_body(left))
 
@@ -92,7 +90,8 @@ class Leftovers(Component):
         left = [f"the check took more than {LAST_CHECK_S:g} s"]
         with trio.move_on_after(LAST_CHECK_S):
             try:
-                left = await self._work_left() or await self._keys_left(preview=True) or await self._items_left()
+                left = await self._work_left() or await self._keys_left(preview=True)
+                left = left or await self._items.still_referenced()
             except Refused as error:
                 left = [error.remark]
             except (ReplicatorError, StoreError, OSError, TrimqError) as error:
@@ -113,9 +112,8 @@ class Leftovers(Component):
         if [oldest for oldest in self._deferred() if await oldest() is not None]:
             left.append("delayed messages, retries or undecided transactions are pending")
         async for info in Sliced(self._state.topics.all(), size=32):
-            if isinstance(info, LogicalTopic):
-                if count := len(info.mapping.owned) + len(info.mapping.leaving):
-                    left.append(f"{info.name}: logical queues not moved yet: {count}")
+            if info.renumbers:
+                left += self._items.not_moved(info)
             elif reason := conflict(info, Use.DRAIN):  # even if empty: clients with older routes place keys elsewhere
                 left.append(reason)
             elif self._holds_work(info):
@@ -124,7 +122,7 @@ class Leftovers(Component):
                 if unread.messages:
                     left.append(_describe_unread(info.name, unread))
         for row in cron_schedules_of(self._state.tables):
-            is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
+            is_logical = (topic := self._state.topics.get(row.topic.encode())) is not None and topic.renumbers
             remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
             left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
         return left
@@ -133,48 +131,6 @@ class Leftovers(Component):
         used = [info async for info in Sliced(self._state.topics.all()) if self._holds_work(info)]
         used = [info for info in used if info.name != self._name]  # that topic goes with the replica group
         return await self._placements.leftovers(used, preview=preview)
-
-    # --- logical queues that have moved away
-
-    async def _items_left(self) -> list[str]:
-        for info in self._unreleased():
-            if queues := await self._referenced_queues(info):
-                return [f"{info.name}: logical queue {min(queues)} may still have messages here"]
-        return []
-
-    async def _record_releases(self) -> list[str]:
-        """Spare the last check its requests, because the owners may be down by then. Describe what remains."""
-        topics, deadline = self._unreleased(), trio.current_time() + RECORD_S
-        with suppress(Refused):
-            for done, info in enumerate(topics):
-                if trio.current_time() >= deadline:
-                    return [f"logical topics that are not checked yet: {len(topics) - done}"]
-                if await self._referenced_queues(info):
-                    break
-                if info.tid in self._admission.view.tables.topics.by_id:
-                    self._admission.put_ops([ITEMS_RELEASED.put(info.tid, _generations(info))])
-        return []
-
-    def _unreleased(self) -> list[LogicalTopic]:
-        return [
-            info
-            for info in self._state.topics.logical.values()
-            if info.mapping.chains and self._state.rows.get(ITEMS_RELEASED, info.tid) != _generations(info)
-        ]
-
-    async def _referenced_queues(self, info: LogicalTopic) -> set[int]:
-        """Return the queues whose owner has a mapping item in this replica group, or is unknown."""
-        owners = self._queues.owners
-        owner_of, queues = (await owners.route(info.name, max_age_s=0)).owners(), set(info.mapping.chains)
-        for group in sorted({owner for queue, owner in owner_of.items() if queue in queues}):
-            chains = (await owners.hosted_queues(info.name, group)).items()
-            queues -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
-        return queues
-
-
-def _generations(info: LogicalTopic) -> int:
-    """Return a number that grows whenever a queue moves to or from this replica group."""
-    return sum(chain[-1].generation for chain in info.mapping.chains.values())
 
 
 def _describe_unread(topic: str, unread: Unprocessed) -> str:

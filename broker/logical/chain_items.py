@@ -1,4 +1,4 @@
-"""Serves reads of a locally stored mapping item for the owner of its logical queue.
+"""The locally stored mapping items of logical queues: their owners' reads, and whether they are still needed.
 
 The owner uses ordinary client request codes, with `lo=false`, the item's generation, and physical queue numbers and
 offsets (`broker.topics.chained`).
@@ -6,13 +6,20 @@ offsets (`broker.topics.chained`).
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
 
 from broker.config import BrokerConfig
 from broker.consuming.pull import PullProcessor
+from broker.log.admission import Admission
+from broker.metadata.row_kinds import ITEMS_RELEASED
+from broker.metadata.topics import LogicalTopic, Topic
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.store.message_store import Found
+from broker.topics.owners import Owners
 from broker.topics.queue import LocalQueue
 from broker.topics.resolver import Queues
 from trimq.remoting.listening import BACKPRESSURE_BYTES
@@ -22,7 +29,10 @@ from trimq.wire.headers.offset import GetMinOffsetHeader, SearchOffsetHeader
 from trimq.wire.headers.pull import PullHeader, PullResponse
 from trimq.wire.headers.route import LogicalHeader
 
-__all__ = ["ChainItems"]
+__all__ = ["ChainItems", "ItemsLeft"]
+
+RECORD_S: Final = 1.0
+"""For how long one request of a drain records releases. Its next request continues."""
 
 
 class _Reader(NamedTuple):
@@ -103,3 +113,58 @@ class ChainItems:
                 f"{topic.mapping.group} does not have this mapping item of topic {topic.name}",
             )
         return self._queues.physical(topic, item.queue)
+
+
+class ItemsLeft:
+    """Describes the mapping items that the cluster still needs from a replica group that is leaving."""
+
+    def __init__(self, broker_name: str, admission: Admission, owners: Owners) -> None:
+        self._name = broker_name
+        self._admission = admission
+        self._state = admission.state
+        self._owners = owners
+
+    def not_moved(self, topic: Topic) -> list[str]:
+        if isinstance(topic, LogicalTopic) and (count := len(topic.mapping.owned) + len(topic.mapping.leaving)):
+            return [f"{topic.name}: logical queues not moved yet: {count}"]
+        return []
+
+    async def still_referenced(self) -> list[str]:
+        for info in self._unreleased():
+            if queues := await self._referenced_queues(info):
+                return [f"{info.name}: logical queue {min(queues)} may still have messages here"]
+        return []
+
+    async def record_releases(self) -> list[str]:
+        """Spare `still_referenced` its requests, because the owners may be down by then. Describe what remains."""
+        topics, deadline = self._unreleased(), trio.current_time() + RECORD_S
+        with suppress(Refused):
+            for done, info in enumerate(topics):
+                if trio.current_time() >= deadline:
+                    return [f"logical topics that are not checked yet: {len(topics) - done}"]
+                if await self._referenced_queues(info):
+                    break
+                if info.tid in self._admission.view.tables.topics.by_id:
+                    self._admission.put_ops([ITEMS_RELEASED.put(info.tid, _generations(info))])
+        return []
+
+    def _unreleased(self) -> list[LogicalTopic]:
+        return [
+            info
+            for info in self._state.topics.logical.values()
+            if info.mapping.chains and self._state.rows.get(ITEMS_RELEASED, info.tid) != _generations(info)
+        ]
+
+    async def _referenced_queues(self, info: LogicalTopic) -> set[int]:
+        """Return the queues whose owner has a mapping item in this replica group, or is unknown."""
+        owner_of = (await self._owners.route(info.name, max_age_s=0)).owners()
+        queues = set(info.mapping.chains)
+        for group in sorted({owner for queue, owner in owner_of.items() if queue in queues}):
+            chains = (await self._owners.hosted_queues(info.name, group)).items()
+            queues -= {queue for queue, chain in chains if all(item.bname != self._name for item in chain)}
+        return queues
+
+
+def _generations(info: LogicalTopic) -> int:
+    """Return a number that grows whenever a queue moves to or from this replica group."""
+    return sum(chain[-1].generation for chain in info.mapping.chains.values())
