@@ -30,6 +30,7 @@ from broker.cluster.wire_forms import data_version, group_config
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
+from broker.log.requests import no_such_queue
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import is_retry, owners
@@ -273,12 +274,7 @@ class OffsetAdmin(Component):
                 " set the offsets instead (15), or set useServerSideResetOffset=true",
             )
         if header.queue_id >= info.read_count:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"queueId {header.queue_id} is out of range: topic {info.name} has read queues"
-                f" 0 to {info.read_count - 1}",
-                Reason.NO_SUCH_QUEUE.ext,
-            )
+            raise no_such_queue(info.name, header.queue_id, info.read_count, "read queues")
         # Tools send the request to every replica group, so each resets only the queues that it serves.
         queues = self._queues.served(info) if header.queue_id < 0 else [self._queues.resolve(info, header.queue_id)]
         # RocketMQ's tools never set "force" together with an offset, so for them an explicit offset implies it.

@@ -17,6 +17,7 @@ from broker.consuming.pending_offsets import PendingCollector
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.hooks import Component
 from broker.log.admission import Admission
+from broker.log.requests import no_such_queue
 from broker.metadata.clients import ClientTable
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import key_of
@@ -40,7 +41,6 @@ from trimq.wire.headers.offset import (
     QueryOffsetHeader,
     SearchOffsetHeader,
 )
-from trimq.wire.reasons import Reason
 
 __all__ = ["LOCKS_MAX", "ConsumerProcessor"]
 
@@ -197,11 +197,7 @@ class ConsumerProcessor(Component):
                 f"topic {topic} does not exist on this broker: create it or refresh the route",
             )
         if not 0 <= number < info.queue_count:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"queueId {number} is out of range: topic {topic} has queues 0 to {info.queue_count - 1}",
-                Reason.NO_SUCH_QUEUE.ext,
-            )
+            raise no_such_queue(topic, number, info.queue_count)
         return self._queues.resolve(info, number)
 
     @route(RequestCode.LOCK_BATCH_MQ, pool="client", right=LOCK)

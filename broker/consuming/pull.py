@@ -32,6 +32,7 @@ from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilt
 from broker.hooks import Component, background_task
 from broker.log.admission import Admission
 from broker.log.charging import paid_alike
+from broker.log.requests import no_such_queue
 from broker.metadata.clients import ClientTable, DeclaredSubscription
 from broker.metadata.groups import settings_of
 from broker.metadata.row_kinds import TRIMMED
@@ -184,12 +185,7 @@ class PullProcessor(Component):
         self._check_group(header)
         topic = self.readable_topic(header)
         if not 0 <= header.queue_id < (topic.queue_count if header.inspect else topic.read_count):
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"queueId {header.queue_id} is out of range: topic {header.topic} has read queues"
-                f" 0 to {topic.read_count - 1}",
-                Reason.NO_SUCH_QUEUE.ext,
-            )
+            raise no_such_queue(header.topic, header.queue_id, topic.read_count, "read queues")
         try:
             queue = self._queues.resolve(topic, header.queue_id)
         except QueueElsewhere as elsewhere:

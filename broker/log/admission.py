@@ -26,7 +26,7 @@ import trio
 from broker.log.charging import with_charges
 from broker.log.leader_term import AdmissionConfig, LeaderTerm, LogReader, as_callback
 from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_resets
-from broker.log.requests import OutcomeUnknown, PutMessage, Refused, Response, plain_ok
+from broker.log.requests import OutcomeUnknown, PutMessage, Refused, Response, no_such_queue, plain_ok
 from broker.log.sends import Sends
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
@@ -256,7 +256,7 @@ class Admission:
         if info is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic!r} does not exist")
         if not 0 <= queue < info.queue_count:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"queue {queue} of topic {topic!r} does not exist")
+            raise no_such_queue(topic, queue, info.queue_count)
         if (end := info.end(queue, term.view.next_offset)) is None:
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {topic!r} has moved")
         gid = (term.view.group(group) or self.ensure_group(group)).gid

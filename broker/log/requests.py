@@ -41,6 +41,7 @@ __all__ = [
     "failure_frame",
     "illegal",
     "leader_ext",
+    "no_such_queue",
     "plain_ok",
     "refusal_frame",
     "report_failure",
@@ -174,6 +175,15 @@ class Refused(Exception):
 
     def __str__(self) -> str:
         return f"{self.remark} (code {self.code})"
+
+
+def no_such_queue(topic: str, number: int, count: int, kind: str = "queues") -> Refused:
+    """Return the refusal that tells a client that its route is stale."""
+    return Refused(
+        ResponseCode.INVALID_PARAMETER,
+        f"queueId {number} is out of range: topic {topic} has {kind} 0 to {count - 1}",
+        Reason.NO_SUCH_QUEUE.ext,
+    )
 
 
 class OutcomeUnknown(ReplicatorError):

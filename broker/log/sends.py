@@ -53,6 +53,7 @@ from broker.log.requests import (
     Response,
     Sequenced,
     illegal,
+    no_such_queue,
 )
 from broker.log.sequences import run_sizes, validate_sequence
 from broker.metadata.ops import GroupDel, Op, ProducerRun, TopicDel, TopicPut, encode_op, key_of
@@ -502,10 +503,7 @@ class Sends:
         if own and info.write_count:
             # An operator removed this queue while the message waited for its delivery time or its commit.
             return number % info.write_count
-        raise Refused(
-            ResponseCode.INVALID_PARAMETER,
-            f"queue {number} of topic {info.name!r} does not exist: it has {info.write_count} queues",
-        )
+        raise no_such_queue(info.name, number, info.queue_count)
 
 
 def _alone(req: PutMessage) -> tuple[BatchElement]:

@@ -19,7 +19,7 @@ from typing import Final
 from broker.config import BrokerConfig
 from broker.filter.selection import expiry_ms
 from broker.log.admission import Admission
-from broker.log.requests import RECORD_BYTES, PutMessage, Refused, illegal
+from broker.log.requests import RECORD_BYTES, PutMessage, Refused, illegal, no_such_queue
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
@@ -189,11 +189,7 @@ class Pipeline:
                 f"topic {name} is reserved for a consumer group and cannot be the target of {entrance.name}",
             )
         if topic is not None and message.queue_id >= topic.write_count and message.queue_id >= topic.read_count:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"queueId {message.queue_id} is out of range: topic {name} has queues 0 to {topic.queue_count - 1}",
-                Reason.NO_SUCH_QUEUE.ext,
-            )
+            raise no_such_queue(name, message.queue_id, topic.queue_count)
 
     def _size(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if (size := len(message.properties)) > properties.MAX_BYTES:

@@ -8,7 +8,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from broker.log.requests import Refused
+from broker.log.requests import Refused, no_such_queue
 from broker.metadata.topics import LogicalTopic
 from broker.topics.queue import QueueContext
 from trimq.errors import ConnectFailed, TrimqError
@@ -19,7 +19,7 @@ from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader, LogicalHeader
-from trimq.wire.reasons import Reason, reason_ext
+from trimq.wire.reasons import reason_ext
 from trimq.wire.requests import SEND_CODES
 from trimq.wire.signature import unsigned
 
@@ -96,11 +96,7 @@ class Owners:
                     why = f"may have moved before {self._name} was recovered, and waits for all other replica groups"
                 await self.changed.wait()
             if not 0 <= queue < info.mapping.total:
-                raise Refused(
-                    ResponseCode.INVALID_PARAMETER,
-                    f"queueId {queue} is out of range: topic {name} has logical queues 0 to {info.mapping.total - 1}",
-                    Reason.NO_SUCH_QUEUE.ext,
-                )
+                raise no_such_queue(name, queue, info.mapping.total, "logical queues")
             return info
         raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {name} {why}: try again")
 

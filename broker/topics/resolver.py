@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 import trio
 
 from broker.index import Index
-from broker.log.requests import Refused
+from broker.log.requests import Refused, no_such_queue
 from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.metadata.topics import LogicalTopic, Topic
 from broker.server.request import QueueElsewhere
@@ -16,7 +16,6 @@ from broker.topics.owners import WAIT_S, Owners
 from broker.topics.queue import LocalQueue, Queue, QueueContext
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import ResponseCode
-from trimq.wire.reasons import Reason
 
 __all__ = ["Queues"]
 
@@ -72,11 +71,7 @@ class Queues:
         if queue is not None:
             return queue
         if not 0 <= number < (total := topic.read_count):
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"queueId {number} is out of range: topic {topic.name} has logical queues 0 to {total - 1}",
-                Reason.NO_SUCH_QUEUE.ext,
-            )
+            raise no_such_queue(topic.name, number, total, "logical queues")
         raise QueueElsewhere(topic.name, number)
 
     def find(self, key: int) -> Queue | None:

@@ -65,3 +65,17 @@ async def test_the_reason_reaches_the_client(autojump_clock: MockClock) -> None:
             await remote.request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}),
         ]
         assert [response.ext["reason"] for response in responses] == ["no_such_queue", "not_found", "host_not_allowed"]
+
+
+@pytest.mark.trio
+async def test_sends_commits_and_pops_give_one_reason_for_a_missing_queue(autojump_clock: MockClock) -> None:
+    where = {"consumerGroup": "g", "topic": "T", "queueId": "99"}
+    pop = {"maxMsgNums": "1", "invisibleTime": "30000", "pollTime": "0", "bornTime": "0", "initMode": "0"}
+    async with open_local() as (_, user, _):
+        await user.send("T", b"x")
+        responses = [
+            await user.send("created-by-this-send", b"x", queue=99),
+            await user.request(RequestCode.UPDATE_CONSUMER_OFFSET, where | {"commitOffset": "0"}),
+            await user.request(RequestCode.POP_MESSAGE, where | pop),
+        ]
+        assert [response.ext.get("reason") for response in responses] == ["no_such_queue"] * 3

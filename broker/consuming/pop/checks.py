@@ -5,6 +5,7 @@ from __future__ import annotations
 from broker.config import BrokerConfig
 from broker.consuming.pop.subscription import PopWait, Subscription
 from broker.log.leader_view import LeaderView
+from broker.log.requests import no_such_queue
 from broker.metadata.groups import settings_of
 from broker.metadata.topics import Topic
 from broker.server.request import Refused
@@ -62,10 +63,7 @@ def check_wait(view: LeaderView, wait: PopWait) -> None:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId and poller may have at most {ATTEMPT_MAX} characters")
     topic = topic_of(view, wait.topic)
     if not ANY_QUEUE <= wait.queue < topic.read_count:
-        raise Refused(
-            ResponseCode.INVALID_PARAMETER,
-            f"queueId[{wait.queue}] is illegal, topic:[{wait.topic}] topicConfig.readQueueNums:[{topic.read_count}]",
-        )
+        raise no_such_queue(wait.topic, wait.queue, topic.read_count, "read queues")
 
 
 def check_permissions(config: BrokerConfig, view: LeaderView, subscription: Subscription) -> None:
