@@ -223,11 +223,11 @@ class Duplicates:
     ) -> tuple[StoredAt, bool] | None:
         """Find a stored copy of this message whose acknowledgement the client cannot have received.
 
-        Returns its location, and whether this send was overtaken by its own retry. Clients retry in order, but some
-        switch queues, so a copy in the same queue is preferred, and then the oldest. Returns None if the message is
-        new, or if records must be read first. Their positions are added to `unread`.
+        Returns its location, and whether this send was overtaken by its own retry. Some clients keep the born time, and
+        some switch queues, so prefer a copy with the same born time, then one in the same queue, and then the oldest.
+        Returns None if the message is new, or if records must be read first. Their positions are added to `unread`.
         """
-        found: list[tuple[StoredAt, bool]] = []
+        found: dict[tuple[bool, bool], tuple[StoredAt, bool]] = {}
         for suspect in suspects:
             if resend.follows_acknowledgement(suspect):
                 continue
@@ -249,9 +249,10 @@ class Duplicates:
                 continue
             overtaken = resend.was_overtaken(suspect, record)
             if overtaken or resend.is_retry_of(suspect, record):
-                found.append((StoredAt(record.queue_id, record.queue_offset, record.position), overtaken))
-        same_queue = (each for each in found if self.located(head, [each[0]])[0][0] == head.queue_id)
-        return next(same_queue, found[0] if found else None)
+                place = StoredAt(record.queue_id, record.queue_offset, record.position)
+                likeness = record.born_ms == head.born_ms, self.located(head, [place])[0][0] == head.queue_id
+                found.setdefault(likeness, (place, overtaken))
+        return found[max(found)] if found else None
 
     def out_of_order(self, result: SequenceResult, first: int, expected: int) -> Refused:
         """Return the error for a numbered send that is neither its producer's next nor a known duplicate."""

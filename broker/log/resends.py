@@ -109,9 +109,8 @@ class Resend:
     def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
         """Return whether this is an abandoned attempt that arrives after its own retry."""
         (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
-        same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
         in_order = host == later_host and not self._receipts  # later sends overtake one that waits for receipts
-        if born_ms > later_ms or in_order or not same_machine:
+        if born_ms > later_ms or in_order or not _same_machine(host, later_host):
             return False
         if later_ms - born_ms >= RETRY_AFTER_MIN_MS or self._reply.closed:
             return True
@@ -120,11 +119,15 @@ class Resend:
 
     def is_retry_of(self, suspect: Suspect, record: Record) -> bool:
         """Return whether this send was made while its client had no acknowledgement for the suspect."""
-        if suspect.silent_ms == math.inf:
-            return True
         sender, latest = suspect.sender, _latest(suspect, record)
         # Use the client's clock, which excludes the time that a request spent in transit.
         between_ms = self.send[1] - latest[1]
+        # An older attempt must not replace a request that its client is still waiting for, or is about to retry.
+        is_older = between_ms < 0 and self.send[0] != latest[0]
+        if is_older and sender is not None and _same_machine(self.send[0], latest[0]):
+            return False
+        if suspect.silent_ms == math.inf:
+            return True
         responded_ms = None if sender is None else sender.response.responded_ms
         if (
             self._receipts
@@ -135,8 +138,6 @@ class Resend:
             return True  # the response was sent while this send waited for receipts
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
-            # An older attempt must not replace the request that its client is still waiting for.
-            is_older = between_ms < 0 and self.send[0] != latest[0]
             if responded_ms is None and not is_older and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
                 return True
             if _crossed(between_ms, waited_ms):
@@ -156,6 +157,10 @@ class Resend:
         if query not in self._receipts:
             self.queries.append(query)
         return self._receipts.get(query, 0)
+
+
+def _same_machine(born_host: bytes, other: bytes) -> bool:
+    return born_host[:-_PORT_BYTES] == other[:-_PORT_BYTES]
 
 
 def _crossed(between_ms: int, waited_ms: float) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 
 import pytest
 
@@ -10,6 +11,7 @@ from broker.log.resends import LOSS_MS, RETRY_AFTER_MIN_MS
 from broker.replication.base import NO_LEADER, Overloaded
 from tests.support.admission_bench import OK, UNKNOWN, Client, Replica, apply_entry
 from trimq.message.batch import BatchElement
+from trimq.message.ids import host_bytes
 
 
 @pytest.fixture
@@ -79,6 +81,28 @@ def test_only_the_first_retry_after_a_lost_connection_is_deduplicated(replica: R
         replica.flush()
     assert [response.ext.get("dup") for response in again.take()] == ["1", None, None]
     assert len(stored(replica)) == 3
+
+
+def test_an_older_send_does_not_take_the_place_of_a_lost_sends_retry(replica: Replica) -> None:
+    lost, older, retry = Client(), Client(), Client()
+    replica.put(lost, uniq=b"ID", born_ms=1_010, born_host=host_bytes("10.9.9.9:2"))
+    lost.close()
+    replica.put(older, uniq=b"ID", born_ms=1_000, born_host=host_bytes("10.9.9.9:1"))
+    replica.put(retry, uniq=b"ID", born_ms=1_020, born_host=host_bytes("10.9.9.9:3"))
+    replica.flush()
+    assert [response.ext.get("dup") for response in older.take() + retry.take()] == [None, "1"]
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_retries_that_keep_their_born_times_find_their_copies_in_any_order(replica: Replica, order) -> None:
+    lost, again = Client(), Client()
+    for number in range(3):
+        replica.put(lost, uniq=b"ID", born_ms=1_000 + number, born_host=host_bytes("10.9.9.9:1"))
+    lost.close()
+    for number in order:
+        replica.put(again, uniq=b"ID", born_ms=1_000 + number, born_host=host_bytes("10.9.9.9:2"))
+    replica.flush()
+    assert tuple(int(response.ext["queueOffset"]) for response in again.take()) == order
 
 
 def test_a_lost_retry_may_be_retried_again(replica: Replica) -> None:
