@@ -265,7 +265,7 @@ class Wiring:
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
         deferred = partial(hooks.blocks_drain.methods, self._components)
-        leftovers = add(Leftovers(config, admission, replicator, queues, backlog, placements, deferred))
+        leftovers = add(Leftovers(config, admission, replicator, queues, backlog, placements, self.clients, deferred))
         moves = add(
             Moves(
                 config,

@@ -20,6 +20,7 @@ from broker.deferred.cron_schedules import cron_schedules_of
 from broker.hooks import Component, on_term_begin
 from broker.log.admission import Admission
 from broker.logical.chain_items import ItemsLeft
+from broker.metadata.clients import ClientTable
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
@@ -54,6 +55,7 @@ class Leftovers(Component):
         queues: Queues,
         backlog: Backlog,
         placements: Placements,
+        clients: ClientTable,
         deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
     ) -> None:
         self._config = config
@@ -65,7 +67,7 @@ class Leftovers(Component):
         self._backlog = backlog
         self._placements = placements
         self._deferred = deferred
-        self._items = ItemsLeft(self._name, admission, queues.owners)
+        self._items = ItemsLeft(self._name, admission, queues.owners, clients)
         self._has_led = False
 
     @on_term_begin
@@ -77,7 +79,7 @@ class Leftovers(Component):
         """Respond with a list of sentences. It omits sealed mapping items, which a drain releases at their owners."""
         await self._replicator.barrier()
         keys = await self._keys_left(preview=False)
-        left = await self._work_left() + keys
+        left = await self._work_left() + keys + self._items.kept_for_broadcast()
         if not left and self._state.tables.settings.feature_level >= LEVEL_7:
             left = await self._items.record_releases()
         await self._admission.settle()

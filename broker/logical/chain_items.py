@@ -14,6 +14,7 @@ import trio
 from broker.config import BrokerConfig
 from broker.consuming.pull import PullProcessor
 from broker.log.admission import Admission
+from broker.metadata.clients import ClientTable
 from broker.metadata.row_kinds import ITEMS_RELEASED
 from broker.metadata.topics import LogicalTopic, Topic
 from broker.replication.replicator import RaftReplicator
@@ -33,6 +34,8 @@ __all__ = ["ChainItems", "ItemsLeft"]
 
 RECORD_S: Final = 1.0
 """For how long one request of a drain records releases. Its next request continues."""
+BROADCAST_S: Final = 35
+"""How long broadcast consumers have to read a queue's messages after it has moved. They cache routes for 30 s."""
 
 
 class _Reader(NamedTuple):
@@ -118,18 +121,34 @@ class ChainItems:
 class ItemsLeft:
     """Describes the mapping items that the cluster still needs from a replica group that is leaving."""
 
-    def __init__(self, broker_name: str, admission: Admission, owners: Owners) -> None:
+    def __init__(self, broker_name: str, admission: Admission, owners: Owners, clients: ClientTable) -> None:
         self._name = broker_name
         self._admission = admission
         self._state = admission.state
         self._owners = owners
+        self._clients = clients
 
     def not_moved(self, topic: Topic) -> list[str]:
+        """Describe the queues of a topic that this replica group still owns, or is handing over."""
         if isinstance(topic, LogicalTopic) and (count := len(topic.mapping.owned) + len(topic.mapping.leaving)):
             return [f"{topic.name}: logical queues not moved yet: {count}"]
         return []
 
+    def kept_for_broadcast(self) -> list[str]:
+        """Describe the items that running broadcast consumers may not have reached, since no offset shows that.
+
+        Any such consumer counts, because its heartbeats do not list the topics that its patterns match.
+        """
+        if not any(group.broadcast for group in self._clients.consumer_groups().values()):
+            return []
+        since_ms = self._admission.log_time() - 1000 * BROADCAST_S
+        for info in self._unreleased():
+            if any(item.size > 0 and item.sealed_ms > since_ms for _, item in info.mapping.items.values()):
+                return [f"broadcast consumers may have stale routes: waiting until {BROADCAST_S} s after the last move"]
+        return []
+
     async def still_referenced(self) -> list[str]:
+        """Describe the first queue whose owner has not released its items here."""
         for info in self._unreleased():
             if queues := await self._referenced_queues(info):
                 return [f"{info.name}: logical queue {min(queues)} may still have messages here"]

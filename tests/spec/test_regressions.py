@@ -400,3 +400,15 @@ def test_the_forwarded_poll_of_a_crashed_consumer_leases_nothing():
         SendBatch(topic="eu_orders", key="k1"),
         seed=7970457,
     )
+
+
+@pytest.mark.parametrize("remove", [False, True])
+def test_a_drain_lets_a_running_broadcast_consumer_find_a_new_logical_topic(remove) -> None:
+    check(
+        Join(group="screens", source="eu_*"),
+        CreateTopic(topic="eu_orders", kind="logical", only_on="broker-b"),
+        Send(topic="eu_orders"),
+        Join(mode="pop", source="eu_orders"),
+        Drain(remove=remove),
+        accounts=True,
+    )
