@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import anyio
 
+from trimq.client.connection import Instance
 from trimq.client.model import Message, Queue
-from trimq.client.partitioner import Partitioners
+from trimq.client.partitioner import ROUTE_WAIT_S, Partitioners
+from trimq.client.requests import BrokerApi
 from trimq.client.routes import Routes, pick_by_key
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 
-__all__ = ["MOVE_PAUSE_S", "place_atomic", "refresh_routes"]
+__all__ = ["MOVE_PAUSE_S", "place_atomic", "refresh_routes", "renew_stale_routes"]
 
 MOVE_PAUSE_S = 0.1
 """The delay before a route is refreshed, which gives the name servers time to learn of a move."""
@@ -51,6 +54,14 @@ async def refresh_routes(routes: Routes, queues: Sequence[Queue]) -> None:
     await anyio.sleep(MOVE_PAUSE_S)
     for topic in sorted({queue.topic for queue in queues if queue.group == LOGICAL_GROUP}):
         await routes.refresh(topic)
+
+
+async def renew_stale_routes(instance: Instance, queues: Sequence[Queue]) -> None:
+    """Let the next atomic send succeed, after a broker has reported that one of these queues does not exist."""
+    with anyio.move_on_after(ROUTE_WAIT_S), suppress(TrimqError):
+        for topic in sorted({queue.topic for queue in queues}):
+            await BrokerApi(instance).recreate_deleted(topic)
+            await instance.routes.refresh(topic)
 
 
 def _replica_group(

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 import anyio
 from msgspec import structs
 
+from trimq.client.atomic import renew_stale_routes
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import Outgoing, atomic_body
 from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
@@ -131,6 +132,7 @@ class OnceSender:
             placement = corrected[1] if corrected is not None and corrected[0] == suggested else suggested
             group, first = self._choose(placement, partitioner, head, queue)
             queues = [first if is_batch else await self._within(group, each.message) for each in outgoing[1:]]
+            used = {each.topic: self._partitioners.known.get(each.topic) for each in queues} | {head.topic: partitioner}
             header = OnceHeader(
                 producer_group=self._producer_group,
                 born_timestamp=self._instance.clock.wall_ms(),
@@ -144,8 +146,10 @@ class OnceSender:
             if response.code == ResponseCode.NOT_LEADER_FOR_QUEUE and response.body:
                 self._corrected[head.topic] = suggested, Placement.from_json(response.body)
             elif response.code == ResponseCode.NOT_LEADER_FOR_QUEUE or reason_of(response) in _STALE_ROUTE:
+                if reason_of(response) == Reason.NO_SUCH_QUEUE:
+                    await renew_stale_routes(self._instance, queues)
                 await self._instance.routes.refresh(head.topic)
-                if self._partitioners.known.get(head.topic) is partitioner:
+                if all(self._partitioners.known.get(topic) is each for topic, each in used.items()):
                     raise _error_of(response, group, head)
             else:
                 raise _error_of(response, group, head)

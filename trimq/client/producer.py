@@ -29,7 +29,7 @@ from functools import partial
 import anyio
 import anyio.abc
 
-from trimq.client.atomic import place_atomic, refresh_routes
+from trimq.client.atomic import place_atomic, refresh_routes, renew_stale_routes
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
@@ -343,6 +343,8 @@ class Producer:
                 slot.target = queue
             await self._in_flight.wait_for(self._put_together(slots, bounded=bounded))
             outcome = slots[0].outcome
+            if isinstance(outcome, BadRequest) and outcome.reason == Reason.NO_SUCH_QUEUE:
+                await renew_stale_routes(self._instance, queues)
             if not isinstance(outcome, BrokerError) or outcome.code != ResponseCode.NOT_LEADER_FOR_QUEUE:
                 return [_receipt(slot) for slot in slots]
             if anyio.current_time() >= deadline:

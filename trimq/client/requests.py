@@ -280,6 +280,20 @@ class BrokerApi:
         await self.create_everywhere(route)
         return route
 
+    async def recreate_deleted(self, topic: str) -> None:
+        """Create a topic again, if it was deleted and auto-creation is allowed. Call this after `NO_SUCH_QUEUE`.
+
+        Its last route stays cached, and a send to a queue that the new topic would lack creates nothing.
+        """
+        namesrv = self._instance.namesrv
+        if await namesrv.route(topic) is not None:
+            return
+        await namesrv.look_for(topic)
+        template = await self._instance.routes.refresh(DEFAULT_TOPIC)
+        if template is None or template.unknown or await namesrv.down_with(topic) or await namesrv.route(topic):
+            return
+        await self.create_everywhere(template.provisional(topic, DEFAULT_TOPIC_QUEUES))
+
     async def create_everywhere(self, route: Route) -> None:
         """Try to create a topic in each replica group of its provisional route, and wait for the real route."""
         created: set[str] = set()

@@ -18,8 +18,10 @@ from trimq.client.batcher import Slot
 from trimq.client.connection import Instance
 from trimq.client.model import Queue
 from trimq.client.partitioner import ROUTE_WAIT_S, Partitioner, Partitioners
+from trimq.client.requests import BrokerApi
 from trimq.client.timing import Backoff
 from trimq.errors import Denied, TrimqError
+from trimq.wire.reasons import Reason
 
 __all__ = ["Rerouter"]
 
@@ -95,6 +97,8 @@ class Rerouter:
             while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
+                    if any(error.reason == Reason.NO_SUCH_QUEUE for error in hold.refusals.values()):
+                        await BrokerApi(self._instance).recreate_deleted(topic)
                     await self._instance.routes.refresh(topic)
                 if is_denied:
                     break

@@ -18,6 +18,7 @@ from trimq.client.connection import Instance, refusal, unacknowledged
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, check_flag, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
+from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.timing import open_background
 from trimq.errors import (
@@ -401,6 +402,8 @@ class Relay:
         """Return the error to record for a refused batch, or None if its rows are to be sent again, singly."""
         if len(batch.rows) > 1:
             return None
+        if reason_of(response) == Reason.NO_SUCH_QUEUE:
+            await BrokerApi(self._instance).recreate_deleted(batch.queue.topic)
         is_temporary = response.code == ResponseCode.TOPIC_NOT_EXIST or reason_of(response) in _TEMPORARY
         is_local = is_temporary or response.code == ResponseCode.NO_PERMISSION
         # These come before the broker looks for an earlier copy, so this replica group may have the row.
