@@ -28,12 +28,12 @@ async def test_a_popped_message_is_rejected_at_the_replica_group_that_delivered_
             assert [(each.body, each.reason) async for each in letters.read()] == [(b"bad", "no good")]
 
 
-@pytest.mark.parametrize("groups", [1, 2])
+@pytest.mark.parametrize("groups", [["broker-a"], ["broker-a", "broker-b"]])
 @pytest.mark.parametrize("way", ["send", "once", "atomic", "atomic once", "outbox"])
 def test_a_keyed_send_creates_a_deleted_topic_that_had_more_queues(way, groups, tmp_path):
-    @in_cluster(groups=groups, auto_create_topic=True)
+    @in_cluster(auto_create_topic=True)
     async def scenario(cluster, mq):
-        await mq.admin.create_topic("T", queues=16)
+        await mq.admin.create_topic("T", queues=16, groups=groups)
         async with mq.producer() as producer:
             queues = {
                 key: (await producer.send(Message(topic="T", body=b"old", order_key=key))).queue.id

@@ -201,6 +201,8 @@ class Partitioner:
         queues = route.write_queues
         used = self.keyed if self.keyed == queues else self.for_keys()  # if no key has moved yet, none needs to
         keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
+        if len(keyed) < len(used):  # the keys move anyway, and would move again for queues that were held back
+            keyed = tuple(sorted({*keyed, *queues}))
         if pins_keys(route.sys_flag) and not set(queues) <= set(used):  # it gets new queues only when it is recreated
             keyed = tuple(sorted({*queues, *self.missing_in(route)}))
         until = anyio.current_time() + KEYED_S
