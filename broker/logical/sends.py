@@ -161,9 +161,9 @@ class LogicalSends(Component):
                 if await self._owners.topic(info.name) is info:
                     redirect = partial(self._redirect, info, queue)
                     return await self._admit(request, header, redirect, duplicate_only=True)
-            elif chain != requested and (groups := self._may_have(chain, header)):
+            elif chain != requested and (self._may_have(chain, header) or _needs_unlisted_owners(chain, header)):
                 ext = {**request.ext, "lo": "false", "pf": str(header.ps)}
-                for group in groups:
+                for group in await self._groups_to_ask(chain, header):
                     response = await self._owners.request(info.name, group, replace(request.command, ext=ext))
                     if response.code not in _NOT_HERE:
                         return request.relay(response)
@@ -180,6 +180,13 @@ class LogicalSends(Component):
         since = 0 if header.again else self._clock.wall_ms() - DUPLICATE_WINDOW_MS
         groups = {item.group for item in chain[:-1] if item.size and item.sealed_ms >= since}
         return sorted(groups - {self._config.broker_name})
+
+    async def _groups_to_ask(self, chain: Chain, header: SendHeader) -> list[str]:
+        groups = self._may_have(chain, header)
+        if _needs_unlisted_owners(chain, header):
+            routed = {each.brokerName for each in (await self._owners.route(header.topic)).brokerDatas}
+            groups += sorted(routed - {self._config.broker_name, *groups})
+        return groups
 
     async def _admit(
         self, request: Request, header: SendHeader, otherwise: Slow, *, duplicate_only: bool
@@ -215,6 +222,16 @@ class LogicalSends(Component):
             f"not stored: queue {queue} of topic {info.name} has moved to {owner}",
             {"home": owner, "generation": str(generation), "refused": request.ext["generation"]},
         )
+
+
+def _needs_unlisted_owners(chain: Chain, header: SendHeader) -> bool:
+    """Return whether a repeated send may be in a former owner of which the chain has no messages.
+
+    A drain drops items, and a delayed message is in no item yet. One in transit comes from such an owner.
+    """
+    if not header.again or header.producer_group == TRANSIT_TOPIC:
+        return False
+    return sum(item.size > 0 for item in chain) < chain[-1].generation
 
 
 def _typed(request: Request, header: SendHeader) -> TypedRequest[SendHeader]:

@@ -433,10 +433,28 @@ class NameServers:
 
     async def cluster(self, topic: str = "") -> ClusterInfo:
         """Return all brokers, and the replica groups that are down. `topic` limits the latter to those that had it."""
-        header = ClusterInfoHeader(missing=True, topic=topic)
+        return await self._cluster(ClusterInfoHeader(missing=True, topic=topic))
+
+    async def _cluster(self, header: ClusterInfoHeader) -> ClusterInfo:
         response = await self.request(Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=header.to_ext()))
         self._check(response)
         return ClusterInfo.from_json(response.body)
+
+    async def is_gone(self, queue: Queue) -> bool:
+        """Return whether a queue's replica group, or its logical topic, is neither running nor reported as down."""
+        header = ClusterInfoHeader(
+            missing=True, removed=True, topic=queue.topic if queue.group == LOGICAL_GROUP else ""
+        )
+        info = await self._cluster(header)
+        has_leader = any(LEADER_ID in group.brokerAddrs for group in info.brokerAddrTable.values())
+        if not (has_leader and isinstance(info.removedGroups, list)):
+            return False  # this name server may not know which groups are down
+        if queue.group != LOGICAL_GROUP:
+            return queue.group not in info.missing | info.brokerAddrTable
+        if info.missing or not all(LEADER_ID in group.brokerAddrs for group in info.brokerAddrTable.values()):
+            return False
+        route = await self.route(queue.topic)
+        return route is None or not route.owners
 
     async def require_all(self, topic: str = "") -> None:
         """Raise `NoRoute` if a replica group (that had this topic) is down, since routes then lack its queues."""

@@ -55,6 +55,8 @@ POLL_S: Final = 0.2
 """The interval at which the relay polls for new rows, unless `notify` wakes it earlier."""
 RESPONSE_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 1.0
+GONE_S: Final = 60.0
+"""How long an open batch waits for a queue that is gone. A drained replica group looks the same while it restarts."""
 REDIRECTS_MAX: Final = 6
 """The number of redirects that a batch for a logical queue follows before it waits for `RETRY_S`."""
 _SEQUENCE_CONFLICT: Final = frozenset({ResponseCode.STALE_SEQUENCE, ResponseCode.OUT_OF_SEQUENCE})
@@ -92,6 +94,8 @@ class Relay:
         self._unroutable: dict[str, TrimqError] = {}
         """Topics whose rows are skipped until `_reroute_at`, and why."""
         self._reroute_at = 0.0
+        self._gone_since: dict[int, float] = {}
+        """By the open batch's first sequence, the time since which each attempt has found its queue gone."""
         self._repeats: dict[str, Receipt] = {}
         """The first receipts of the rows that wait for the observer, by id. Their keys may expire meanwhile."""
         self._wake = anyio.Event()
@@ -126,9 +130,7 @@ class Relay:
             try:
                 # First resend, unchanged, the batches that an earlier run or another relay left open.
                 for begun in await self._with_db(batches.unsettled):
-                    with suppress(NoRoute):  # a new client learns the replica group's addresses from the route
-                        await self._instance.routes.publish_route(begun.queue.topic, DEFAULT_TOPIC_QUEUES)
-                    await self._send(begun, again=True)
+                    await self._resend(begun)
                 requested = self._requested
                 while (batch := await self._next()) is not None:
                     await self._send(batch, again=False)
@@ -147,6 +149,25 @@ class Relay:
                     )
                 waits = True
                 await anyio.sleep(RETRY_S)
+
+    async def _resend(self, batch: Batch) -> None:
+        """Send an open batch again. If its queue is gone for good, nobody can tell its outcome, so release its rows."""
+        gone_since, self._gone_since = self._gone_since, {}
+        with suppress(NoRoute):  # a new client learns the replica group's addresses from the route
+            await self._instance.routes.publish_route(batch.queue.topic, DEFAULT_TOPIC_QUEUES)
+        try:
+            await self._send(batch, again=True)
+        except TrimqError:
+            if not await self._instance.namesrv.is_gone(batch.queue):
+                raise
+            since = self._gone_since[batch.first] = gone_since.get(batch.first, anyio.current_time())
+            if anyio.current_time() < since + GONE_S:
+                raise
+            log.warning(
+                "the queue of an unconfirmed batch no longer exists: its rows are sent again, and may be duplicates",
+                extra={"queue": str(batch.queue), "ids": " ".join(row.message.id for row in batch.rows)},
+            )
+            await self._with_db(batches.refused, batch, None)
 
     def _new_pid(self) -> str:
         return f"{self._instance.rng.getrandbits(64):016x}"
