@@ -52,7 +52,7 @@ from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
-from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE, RETRIED_DLQ
+from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, EXPIRES, FIRST_FAILURE, RETRIED_DLQ
 from trimq.message.record import unpack_records
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
@@ -565,6 +565,7 @@ class DeadLetters:
         }
         _put(properties, "TAGS", sent.tag)
         _put(properties, "KEYS", " ".join(sent.keys))
+        self._warn_if_expired(letter, properties.get(EXPIRES, ""))
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic
         if retry_queues is not None:
@@ -589,6 +590,16 @@ class DeadLetters:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
             return BadRequest(f"{error.message}; remove a property with trimq dlq edit --set NAME=")
+
+    def _warn_if_expired(self, letter: DeadLetterMessage, expires_ms: str) -> None:
+        with suppress(ValueError):  # it has no time to live, or one that the broker will reject
+            if int(expires_ms) <= self._instance.clock.wall_ms():
+                log.warning(
+                    "this dead letter has expired, so no consumer gets its copy; to deliver it, use trimq dlq edit with"
+                    " --set %s=",
+                    EXPIRES,
+                    extra={"id": letter.id},
+                )
 
     async def _read_from(self, letter: DeadLetterMessage, retry_queues: RetryQueues) -> str | None:
         """Return the other group's dead-letter topic that a letter's copy should name, if it was read from one.
