@@ -19,6 +19,7 @@ from broker.accounts import DELETE, TOPIC
 from broker.auth.rights import CREATE_OR_AUTO_CREATE, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
+from broker.deferred.pending import pending_for
 from broker.hooks import Component
 from broker.log.charging import with_charges
 from broker.log.metadata_ops import create_topic
@@ -62,7 +63,7 @@ from trimq.wire.body.topic_config import (
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, TopicStatsHeader
 from trimq.wire.headers.route import GetRouteHeader
 
 if TYPE_CHECKING:
@@ -343,11 +344,13 @@ class TopicAdmin(Component):
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:
         """Delete a topic with its queues, subscriptions and pop retry topics. Succeed if it does not exist."""
-        header = TopicStatsHeader.from_ext(request.ext)
+        header = DeleteTopicHeader.from_ext(request.ext)
         if not header.topic.strip() or names.is_system_topic(header.topic):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER, f"topic {header.topic!r} is a system topic and cannot be deleted"
             )
+        if header.unless_pending:
+            await self._require_nothing_pending(header.topic)
         info = self._admission.view.topic(header.topic.encode())
         if info is not None:
             await self._admission.apply(
@@ -355,6 +358,15 @@ class TopicAdmin(Component):
             )
             await self._registration.published()
         return request.success()
+
+    async def _require_nothing_pending(self, name: str) -> None:
+        await self._admission.settle()
+        info, group = self._state.topics.get(name.encode()), self._config.broker_name
+        if info is not None and (pending := await pending_for(self._state, self._store, info)):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"topic {name} still has {pending} in {group}: delete it in all replica groups, or drain {group} first",
+            )
 
     def _listed(self, info: Topic) -> TopicConfig:
         """Return a topic's configuration without the limits that release 0.1 ignored. A copy would enforce them."""

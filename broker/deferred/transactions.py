@@ -66,7 +66,7 @@ from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
-from trimq.message.names import HALF_TOPIC, TRANSIT_TOPIC
+from trimq.message.names import GIVEN_UP_TOPIC, HALF_TOPIC, TRANSIT_TOPIC
 from trimq.message.record import Record, pack_record, unpack_record
 from trimq.message.sysflag import TRANSACTION_COMMIT, TRANSACTION_MASK
 from trimq.wire.body.transactions import OpenTransaction, TransactionList
@@ -95,7 +95,6 @@ log = logging.getLogger(__name__)
 
 OP_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
 """RocketMQ's topic of end markers. It exists for tools that expect it, and stays empty because ends are log ops."""
-GIVEN_UP_TOPIC = "TRANS_CHECK_MAX_TIME_TOPIC"
 IMMUNITY = "CHECK_IMMUNITY_TIME_IN_SECONDS"
 CHECK_TIMES = "TRANSACTION_CHECK_TIMES"
 NOWHERE_S = 5.0

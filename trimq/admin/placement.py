@@ -19,7 +19,7 @@ from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
-from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
+from trimq.message.names import DEFAULT_TOPIC, GIVEN_UP_TOPIC, check_topic, holds_work, is_derived
 from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
@@ -413,6 +413,8 @@ class Drain:
                         return [f"repeat the drain for {step}" for step in steps]
                     await self.hand_over()  # consumers may have subscribed in the meantime
                 left = left or await current.left(release=True)
+                if not left:
+                    await self._warn_of_given_up(address)
             except (BrokerError, Disconnected, NoRoute) as error:  # an election must not abort a long wait
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise
@@ -421,6 +423,16 @@ class Drain:
                 return left
             notify(left)
             await anyio.sleep(POLL_S)
+
+    async def _warn_of_given_up(self, address: str) -> None:
+        """These cannot hold up the drain, because only retention deletes them, even if an operator has resumed them."""
+        queues = await queue_offsets(self.session, GIVEN_UP_TOPIC, address) or {}
+        if count := sum(queue.maxOffset - queue.minOffset for queue in queues.values()):
+            log.warning(
+                "warning: only %s has %s that no producer decided. Before you remove it, see: trimq consume %s"
+                " --no-follow",
+                *(self.group, plural(count, "transaction"), GIVEN_UP_TOPIC),
+            )
 
     async def _ends(self, address: str) -> list[object]:
         """Return the offsets of the plain topics that may have producers."""

@@ -39,7 +39,13 @@ from trimq.wire.body.topic_config import (
     TopicConfigTable,
 )
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.admin import CreateTopicHeader, PurgeTopicHeader, StatsDataHeader, TopicStatsHeader
+from trimq.wire.headers.admin import (
+    CreateTopicHeader,
+    DeleteTopicHeader,
+    PurgeTopicHeader,
+    StatsDataHeader,
+    TopicStatsHeader,
+)
 
 __all__ = [
     "READ_WRITE",
@@ -571,15 +577,17 @@ class TopicAdmin(AdminBase):
         """Delete a topic with its messages and its consumers' offsets. Raises `NoRoute` if it does not exist."""
         # An interrupted deletion may have left a replica group's queues in a name server.
         holders = await self._holders(name, cluster, broker, listed=await _routed_groups(self.session, name))
-        if broker and len(holders) == 1:
-            await self._check_separable(name, holders)
-        outcomes = await self.session.apply(partial(delete_at, self.session, name), holders)
+        queues_stay = bool(broker) and len(holders) == 1 and await self._check_separable(name, holders)
+        outcomes = await self.session.apply(partial(delete_at, self.session, name, unless_pending=queues_stay), holders)
         if still := await forget_topic(self.session, name, set(holders)):
             raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
         return outcomes
 
-    async def _check_separable(self, topic: str, holders: Mapping[str, str]) -> None:
-        """Raise if deleting a topic in one replica group would damage what the others of its cluster have of it."""
+    async def _check_separable(self, topic: str, holders: Mapping[str, str]) -> bool:
+        """Raise if deleting a topic in one replica group would damage what the others of its cluster have of it.
+
+        Return whether they keep its logical queues.
+        """
 
         async def config_at(address: str) -> TopicConfig:
             ok, ext = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST), {"topic": topic, "lo": "true"}
@@ -590,7 +598,7 @@ class TopicAdmin(AdminBase):
         own = await config_at(address)
         is_compacted = own.attributes.get(CLEANUP_POLICY) == COMPACTION
         if not (is_compacted or own.mappingDetail) or (route := await self.session.route(topic)) is None:
-            return
+            return False
         await self.session.require_all(topic=topic)
         group = next(
             (it for it in route.brokerDatas if it.brokerName in holders or address in it.brokerAddrs.values()), None
@@ -598,7 +606,7 @@ class TopicAdmin(AdminBase):
         if group is None or not (
             others := [it for it in route.brokerDatas if it is not group and it.cluster == group.cluster]
         ):
-            return
+            return False
         if is_compacted:
             raise BadRequest(
                 f"{topic} is compacted, and its keys in the other replica groups would move to other queues",
@@ -611,6 +619,7 @@ class TopicAdmin(AdminBase):
                     f"{group.brokerName} holds part of the logical queues of {topic}",
                     advice=f"delete the topic in all replica groups, or drain {group.brokerName} first",
                 )
+        return True
 
     async def _holders(
         self, topic: str, cluster: str | None, broker: str | None, *, required: bool = True, listed: Container[str] = ()
@@ -742,8 +751,9 @@ async def put_config(
     await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
 
 
-async def delete_at(session: Session, topic: str, address: str) -> None:
-    await session.request(address, RequestCode.DELETE_TOPIC_IN_BROKER, TopicStatsHeader(topic=topic).to_ext())
+async def delete_at(session: Session, topic: str, address: str, *, unless_pending: bool = False) -> None:
+    header = DeleteTopicHeader(topic=topic, unless_pending=unless_pending)
+    await session.request(address, RequestCode.DELETE_TOPIC_IN_BROKER, header.to_ext())
 
 
 async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | None = None) -> list[QueueRange]:

@@ -16,6 +16,7 @@ __all__ = [
     "ANONYMOUS",
     "DEFAULT_TOPIC",
     "DLQ_PREFIX",
+    "GIVEN_UP_TOPIC",
     "HALF_TOPIC",
     "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
@@ -49,6 +50,7 @@ __all__ = [
 LOGICAL_GROUP: Final = "__syslo__global__"
 """The placeholder broker name of a logical queue, whichever replica group currently owns it."""
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
+GIVEN_UP_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
 """Holds messages that came due or were committed after their logical queue moved, until the new owner has them."""
@@ -73,7 +75,7 @@ RESERVED_TOPICS: Final[frozenset[str]] = frozenset(
         "SCHEDULE_TOPIC_XXXX",
         HALF_TOPIC,
         "RMQ_SYS_TRANS_OP_HALF_TOPIC",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
+        GIVEN_UP_TOPIC,
         "SELF_TEST_TOPIC",
         "OFFSET_MOVED_EVENT",
         TIMER_TOPIC,

@@ -16,6 +16,7 @@ __all__ = [
     "CorrectionOffsetHeader",
     "CreateTopicHeader",
     "DeleteGroupHeader",
+    "DeleteTopicHeader",
     "GroupStatusHeader",
     "PurgeTopicHeader",
     "QueryConsumeQueueHeader",
@@ -135,6 +136,16 @@ class TopicStatsHeader(Header, frozen=True, kw_only=True):
     """Code 202. The response is a `TopicStatsTable`."""
 
     topic: str
+
+
+class DeleteTopicHeader(Header, frozen=True, kw_only=True):
+    """Code 215."""
+
+    quiet = frozenset({"unless_pending"})
+
+    topic: str
+    unless_pending: bool = False
+    """trimq's extension: refuse while a message waits here for the topic, because its queues are elsewhere."""
 
 
 class DeleteGroupHeader(Header, frozen=True, kw_only=True):
