@@ -11,6 +11,7 @@ move first checks with the previous owner whether a send is a duplicate.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -35,7 +36,8 @@ from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.message.names import TRANSIT_TOPIC
 from trimq.remoting.server import Connection, ReplyTo
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import STORED_CODES, ResponseCode
+from trimq.wire.command import Command
 from trimq.wire.headers.route import LogicalHeader
 from trimq.wire.headers.send import SendHeader
 from trimq.wire.reasons import Reason
@@ -45,6 +47,8 @@ __all__ = ["LogicalSends"]
 
 DUPLICATE_WINDOW_MS = 10_000
 """RocketMQ's clients retry a send within this time or not at all."""
+OTHERS_S = 0.5
+"""How long a repeated send waits for the replica groups that are not known to have owned its queue."""
 
 _NOT_HERE = (ResponseCode.NOT_LEADER_FOR_QUEUE, ResponseCode.OUT_OF_SEQUENCE, ResponseCode.TOPIC_NOT_EXIST)
 """The response codes of a replica group that has not stored a send and never will."""
@@ -162,11 +166,8 @@ class LogicalSends(Component):
                     redirect = partial(self._redirect, info, queue)
                     return await self._admit(request, header, redirect, duplicate_only=True)
             elif chain != requested and (self._may_have(chain, header) or _needs_unlisted_owners(chain, header)):
-                ext = {**request.ext, "lo": "false", "pf": str(header.ps)}
-                for group in await self._groups_to_ask(chain, header):
-                    response = await self._owners.request(info.name, group, replace(request.command, ext=ext))
-                    if response.code not in _NOT_HERE:
-                        return request.relay(response)
+                if (response := await self._ask_former_owners(chain, header, request)) is not None:
+                    return request.relay(response)
                 requested = chain
             elif not self._transit.prepared and is_deferred(header.properties.encode(errors="replace")):
                 await self._transit.prepare()
@@ -181,12 +182,31 @@ class LogicalSends(Component):
         groups = {item.group for item in chain[:-1] if item.size and item.sealed_ms >= since}
         return sorted(groups - {self._config.broker_name})
 
-    async def _groups_to_ask(self, chain: Chain, header: SendHeader) -> list[str]:
+    async def _ask_former_owners(self, chain: Chain, header: SendHeader, request: Request) -> Command | None:
+        """Return the response of a replica group that has stored a send, or that may have and cannot tell."""
+        lookup = replace(request.command, ext={**request.ext, "lo": "false", "pf": str(header.ps)})
         groups = self._may_have(chain, header)
-        if _needs_unlisted_owners(chain, header):
-            routed = {each.brokerName for each in (await self._owners.route(header.topic)).brokerDatas}
-            groups += sorted(routed - {self._config.broker_name, *groups})
-        return groups
+        for group in groups:
+            response = await self._owners.request(header.topic, group, lookup)
+            if response.code not in _NOT_HERE:
+                return response
+        return await self._ask_others(header.topic, groups, lookup) if _needs_unlisted_owners(chain, header) else None
+
+    async def _ask_others(self, topic: str, asked: list[str], lookup: Command) -> Command | None:
+        """Look for a copy in the topic's other replica groups. Most never had the queue, so none may fail the send."""
+        copies: list[Command] = []
+
+        async def ask(group: str) -> None:
+            with suppress(Refused):
+                if (response := await self._owners.request(topic, group, lookup)).code in STORED_CODES:
+                    copies.append(response)
+
+        with trio.move_on_after(OTHERS_S):
+            routed = {each.brokerName for each in (await self._owners.route(topic)).brokerDatas}
+            async with trio.open_nursery() as nursery:
+                for group in sorted(routed - {self._config.broker_name, *asked}):
+                    nursery.start_soon(ask, group)
+        return copies[0] if copies else None
 
     async def _admit(
         self, request: Request, header: SendHeader, otherwise: Slow, *, duplicate_only: bool

@@ -158,6 +158,8 @@ class Pipeline:
     # --- checks
 
     def _writable(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+        if message.refusal is not None:  # it is only looked up, as in a former owner of its queue
+            return
         config = self._config
         if not config.permission & PERM_WRITE:
             remark = f"broker {config.broker_name} is read-only (brokerPermission)"
@@ -169,7 +171,7 @@ class Pipeline:
                 "space is freed",
                 Reason.DISK_FULL.ext,
             )
-        if topic is not None and message.refusal is None and is_read_only(self._admission, topic):
+        if topic is not None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.
             in_transit = message.relayed and message.producer_group == names.TRANSIT_TOPIC
             message.refusal = None if in_transit else read_only(topic.name, config)

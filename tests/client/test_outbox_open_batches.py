@@ -2,11 +2,14 @@
 
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, restart
+from tests.spec import catalog
+from tests.spec.deployment import simulated_tools
 from trimq import Message, Start, outbox
 from trimq.admin.placement import Placement
 from trimq.sim.cluster import CLIENT_IP
@@ -113,3 +116,27 @@ def test_a_former_owner_without_a_mapping_item_still_finds_its_copy(tmp_path, ch
         assert sorted(texts + await consume(cluster)) == ["later", "open", "settled"]
 
     scenario()
+
+
+@pytest.mark.parametrize(("has_items", "trouble"), [(True, "read-only"), (False, "small messages"), (False, "cut off")])
+def test_a_former_owner_that_could_not_store_a_row_does_not_hold_it_up(tmp_path, has_items, trouble):
+    async def scenario(cluster, mq, a, b):
+        await move(mq, "broker-b")
+        if has_items:
+            await mq.send("pay", "old")
+        await move(mq, "broker-a")
+        if trouble == "cut off":
+            cluster.sim.net.partition(a.ip, b.ip)
+        else:
+            changed = {"permission": 4} if trouble == "read-only" else {"max_message_bytes": 1024}
+            config = b.config
+            await b.stop()
+            b.config = lambda group: replace(config(group), **changed)
+            await b.boot()
+            await trio.sleep(3)
+        put(tmp_path / "db", "pay", "x" * 2_000)
+        await relay_again(cluster, tmp_path / "db")
+        assert await consume(cluster) == ["old"] * has_items + ["x" * 2_000]
+
+    with simulated_tools():
+        catalog.in_cluster(scenario)()
