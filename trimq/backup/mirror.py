@@ -467,11 +467,11 @@ class Mirror:
         """
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
-            for group, topics in broker.offsets.items():
+            for group in dict.fromkeys([*broker.offsets, *broker.groups]):  # a broadcast group has no offsets
                 if await has_members(self._target, group, self._pairs[name]):
                     self._tracks.moved.add(group)
                     continue
-                for topic, queues in topics.items():
+                for topic, queues in broker.offsets.get(group, {}).items():
                     for number, offset in queues.items():
                         track = self._tracks.queues.get(str(trimq.Queue(topic, name, number)))
                         if track is not None:
