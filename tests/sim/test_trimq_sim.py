@@ -10,7 +10,7 @@ import trio
 
 from trimq import Message, Received, Start
 from trimq.errors import TrimqError
-from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim import SimSettings, Simulation, run_simulation, simulate
 from trimq.sim.net import _Pipe
 
 
@@ -199,3 +199,8 @@ def test_a_call_ends_at_its_default_timeout_and_a_scenario_at_its_limit():
     with pytest.raises(trio.TooSlowError, match="100 simulated seconds"):
         run_simulation(scenario, seed=1, settings=SimSettings(nodes=1), limit_s=100)
     assert waited == [pytest.approx(2, abs=0.5)]
+
+
+@simulate(seeds=1, settings=SimSettings(broker={"preferred_leader": "n1"}))
+async def test_broker_settings_override_those_of_the_simulator(sim: Simulation) -> None:
+    assert await sim.until(lambda: sim.leader("broker-a") is sim.nodes[1], 30)

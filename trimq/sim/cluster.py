@@ -366,7 +366,8 @@ class SimNode:
         at = self.sim.groups.index(group)
         settings = self.sim.settings
         nodes = range(settings.nodes)
-        return BrokerConfig(
+        config = partial(
+            BrokerConfig,
             strategy=Strategy.RAFT,
             dleger=True,
             broker_name=group,
@@ -383,8 +384,8 @@ class SimNode:
             heartbeat_ms=settings.beat_ms,
             election_ms=settings.election_ms,
             metrics_port=-1,
-            **settings.broker,
         )
+        return config(**settings.broker)
 
 
 class Simulation:
