@@ -34,7 +34,7 @@ from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import Slow
 from broker.topics.resolver import Queues
 from trimq.env import Clock
-from trimq.message.names import TRANSIT_TOPIC
+from trimq.message.names import OUTBOX_GROUP, TRANSIT_TOPIC
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import STORED_CODES, ResponseCode
 from trimq.wire.command import Command
@@ -245,11 +245,12 @@ class LogicalSends(Component):
 
 
 def _needs_unlisted_owners(chain: Chain, header: SendHeader) -> bool:
-    """Return whether a repeated send may be in a former owner of which the chain has no messages.
+    """Return whether an outbox's repeated batch may be in a former owner of which the chain has no messages.
 
-    A drain drops items, and a delayed message is in no item yet. One in transit comes from such an owner.
+    A drain drops items, and a delayed message is in no item yet. A relay has one batch in flight, whereas the
+    repeats of other producers would each wait their turn.
     """
-    if not header.again or header.producer_group == TRANSIT_TOPIC:
+    if not header.again or header.producer_group != OUTBOX_GROUP:
         return False
     return sum(item.size > 0 for item in chain) < chain[-1].generation
 

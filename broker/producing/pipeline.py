@@ -196,7 +196,7 @@ class Pipeline:
     def _size(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if (size := len(message.properties)) > properties.MAX_BYTES:
             raise illegal(f"properties of {size} bytes exceed the limit of {properties.MAX_BYTES}")
-        if (size := len(message.body)) > self._config.max_message_bytes:
+        if (size := len(message.body)) > self._config.max_message_bytes and message.refusal is None:
             raise illegal(f"body of {size} bytes exceeds maxMessageSize ({self._config.max_message_bytes})")
 
     def _properties(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:

@@ -104,9 +104,7 @@ class SendProcessor(Component):
             raise _no_topic(request.header.topic)
         head.relayed = True
         if duplicate_only:
-            head.refusal = Refused(
-                ResponseCode.NOT_LEADER_FOR_QUEUE, "this queue does not accept sends in this replica group"
-            )
+            head.refusal = _not_owned()
         self._admit(head, request, response)
 
     def _admit(self, head: PutMessage, request: TypedRequest[SendHeader], response: Response) -> None:
@@ -199,6 +197,10 @@ def decode_message(header: SendHeader, body: bytes, peer: str) -> PutMessage:
     )
 
 
+def _not_owned() -> Refused:
+    return Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, "this queue does not accept sends in this replica group")
+
+
 def _no_topic(name: str) -> Refused:
     return Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on this broker: refresh the route")
 
@@ -235,6 +237,9 @@ class AtomicProcessor(Component):
             )
             for topic, queue, sys_flag, flag, raw, body in rows
         ]  # fmt: skip
+        if any(map(self._has_moved, messages)):  # say so even if this replica group is full or read-only
+            for message in messages:
+                message.refusal = _not_owned()
         for number, message in enumerate(messages, 1):
             try:
                 self._pipeline.validate(ATOMIC, message)
@@ -249,6 +254,10 @@ class AtomicProcessor(Component):
         self._admission.sends.put_atomic(messages, sequence, response)
         for message in messages:
             self._counters.took(1, len(message.body), message.topic.decode())
+
+    def _has_moved(self, message: PutMessage) -> bool:
+        topic = self._admission.view.topic(message.topic)
+        return topic is not None and message.queue_id >= 0 and topic.physical(message.queue_id) is None
 
     async def _serve_retry(
         self, messages: list[PutMessage], sequence: tuple[int, int, int, int] | None, response: Response

@@ -118,7 +118,7 @@ def test_a_former_owner_without_a_mapping_item_still_finds_its_copy(tmp_path, ch
     scenario()
 
 
-@pytest.mark.parametrize(("has_items", "trouble"), [(True, "read-only"), (False, "small messages"), (False, "cut off")])
+@pytest.mark.parametrize(("has_items", "trouble"), [(True, "read-only"), (True, "small messages"), (False, "cut off")])
 def test_a_former_owner_that_could_not_store_a_row_does_not_hold_it_up(tmp_path, has_items, trouble):
     async def scenario(cluster, mq, a, b):
         await move(mq, "broker-b")

@@ -60,3 +60,19 @@ def test_a_drain_warns_of_the_transactions_that_were_given_up(caplog):
 
     scenario()
     assert "only broker-b has 1 transaction that no producer decided" in caplog.text
+
+
+def test_an_atomic_send_follows_its_queue_away_from_a_full_replica_group():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await move(mq, "broker-b")
+        async with cluster.connect(timeout=3) as app, app.producer() as producer:
+            await producer.send_atomic([Message.of("pay", "old")])
+            await trio.sleep(62)  # the route is no longer refreshed often
+            await move(mq, "broker-a")
+            (node,) = cluster.sim.nodes
+            node.disks["broker-b"].capacity = 100_000  # less than its files take already
+            assert await cluster.sim.until(lambda: cluster.sim.replica(node, "broker-b").store.closed_to_producers, 15)
+            assert [receipt.offset for receipt in await producer.send_atomic([Message.of("pay", "new")])] == [1]
+
+    scenario()

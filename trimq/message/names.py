@@ -21,6 +21,7 @@ __all__ = [
     "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
     "MAX_TOPIC_BYTES",
+    "OUTBOX_GROUP",
     "QUARANTINE_GROUP",
     "RESERVED_TOPICS",
     "RESULTS_SUFFIX",
@@ -50,6 +51,8 @@ __all__ = [
 LOGICAL_GROUP: Final = "__syslo__global__"
 """The placeholder broker name of a logical queue, whichever replica group currently owns it."""
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
+OUTBOX_GROUP: Final = "TRIMQ_OUTBOX"
+"""The producer group of outbox relays."""
 GIVEN_UP_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 TRANSIT_TOPIC: Final = "rmq_sys_transit"

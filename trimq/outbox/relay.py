@@ -31,7 +31,7 @@ from trimq.errors import (
     keys_are_unplaced,
 )
 from trimq.logs import library_log
-from trimq.message.names import LOGICAL_GROUP, check_topic
+from trimq.message.names import LOGICAL_GROUP, OUTBOX_GROUP, check_topic
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
 from trimq.outbox.database import Postgres, Sqlite, database_at
@@ -49,7 +49,6 @@ log = library_log("trimq.outbox")
 
 T = TypeVar("T")
 
-PRODUCER_GROUP: Final = "TRIMQ_OUTBOX"
 BATCH_BYTES: Final = 256 * 1024
 POLL_S: Final = 0.2
 """The interval at which the relay polls for new rows, unless `notify` wakes it earlier."""
@@ -468,7 +467,7 @@ class Relay:
     async def _request(self, group: str, batch: Batch, floor: int, more: dict[str, str], *, again: bool) -> Command:
         single = len(batch.rows) == 1
         messages = [prepare(row.message, COMPRESS_OVER if single else 1 << 62) for row in batch.rows]
-        ext = send_fields(batch.queue, messages, PRODUCER_GROUP, self._instance.clock.wall_ms())
+        ext = send_fields(batch.queue, messages, OUTBOX_GROUP, self._instance.clock.wall_ms())
         ext.update(more, pid=batch.pid, pe="0", ps=str(batch.first), pf=str(floor))
         if again:
             ext["again"] = "1"  # if the sequence is new to the broker, it looks up the ids
