@@ -7,7 +7,7 @@ from tests.client.helpers.clusters import in_cluster
 
 
 @pytest.mark.parametrize("mode", ["cluster", "broadcast"])
-def test_pausing_a_moved_group_in_the_old_cluster_does_not_pause_it_in_the_new_one(mode, tmp_path):
+def test_pausing_a_moved_group_in_the_old_cluster_does_not_pause_it_in_the_new_one(mode, tmp_path, caplog):
     @in_cluster(groups=1)
     async def scenario(old, mq):
         new = await old.start_another(1)
@@ -17,7 +17,7 @@ def test_pausing_a_moved_group_in_the_old_cluster_does_not_pause_it_in_the_new_o
         assert (await new.command(*mirror, source=old)).ok
         async with new.connect() as moved, moved.subscribe("t", group="g", mode=mode) as messages:
             await mq.admin.update_group("g", enabled=False)
-            assert (await new.command(*mirror, source=old)).ok
+            assert (await new.command(*mirror, "--rewind", source=old)).ok
             for text in "first", "second":
                 await moved.send("t", text, order_key="k")
                 with trio.fail_after(10):
@@ -25,3 +25,4 @@ def test_pausing_a_moved_group_in_the_old_cluster_does_not_pause_it_in_the_new_o
                         assert message.text == text
 
     scenario()
+    assert ("not rewinding" in caplog.text) == (mode == "cluster")

@@ -67,12 +67,15 @@ from trimq.backup.restore import CopyProducers, QueueCopier, ids_from, is_schedu
 from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
+from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
 from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = ["Mirror", "Mirrored", "MirroredQueue"]
+
+log = library_log(__name__)
 
 READ_MAX = 4096
 HOLD_S = 5.0
@@ -312,6 +315,10 @@ class Mirror:
             copied = self._tracks.settings.setdefault(name, {} if self._resumed else dict(broker.groups))
             for group, settings in broker.groups.items():
                 if group not in self._tracks.moved and settings != copied.get(group):
+                    # Only a group with offsets is recorded as moved, and a broadcast group has none.
+                    if await has_members(self._target, group, self._pairs[name]):
+                        copied[group] = settings
+                        continue
                     try:
                         for target in await replica_groups_of(self._target, self._pairs[name]):
                             await copy_changes(session, group, copied.get(group, {}), settings, target)
@@ -354,6 +361,12 @@ class Mirror:
         await replica_groups(self._target)
         await self._check_destination(reader, there, [span for span in queues if tracks[span.place].runs])
         await self._sync_offsets(brokers)
+        if self._rewind and (moved := ", ".join(sorted(self._tracks.moved))):
+            log.warning(
+                "not rewinding consumer groups that have had members at the destination; after a rehearsal, use trimq"
+                " group reset",
+                extra={"groups": moved},
+            )
         topics = {span.topic for span in queues}
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
         if not self._topics:
@@ -467,11 +480,11 @@ class Mirror:
         """
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
-            for group in dict.fromkeys([*broker.offsets, *broker.groups]):  # a broadcast group has no offsets
+            for group, topics in broker.offsets.items():
                 if await has_members(self._target, group, self._pairs[name]):
                     self._tracks.moved.add(group)
                     continue
-                for topic, queues in broker.offsets.get(group, {}).items():
+                for topic, queues in topics.items():
                     for number, offset in queues.items():
                         track = self._tracks.queues.get(str(trimq.Queue(topic, name, number)))
                         if track is not None:
