@@ -23,6 +23,7 @@ from broker.metadata.change_times import TIMED_OPS, ChangeTimes
 from broker.metadata.groups import Groups
 from broker.metadata.id_window import COUNT_MAX, PERIOD_MS, IdWindow
 from broker.metadata.locks import Locks, Members
+from broker.metadata.new_topics import NewTopics
 from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
@@ -71,6 +72,7 @@ class GroupState:
         self.producers = Producers()
         self.id_window = IdWindow(period_ms=window_ms, count_max=window_count)
         self.change_times = ChangeTimes()
+        self.new_topics = NewTopics()
         self.compacted: dict[int, Blocks] = {}
         """Queue key → blocks, for each queue of a compacted topic, and those with rewritten unfinished messages.
 
@@ -194,6 +196,8 @@ class GroupState:
                 if type(op) is ops.TopicDel or type(op) is ops.GroupDel:
                     deleted = deleted or Deleted({}, {})
                     self._note_deletion(op, deleted)
+                elif isinstance(op, ops.TopicPut) and op.tid not in self.topics.by_id:
+                    self.new_topics.add(op.tid, self.log_time, entry.position)
                 self.tables.apply(op, log_time, entry.position)
                 self._note(entry, op)
         for op in audited:  # last, because the entry may end with the time
@@ -271,6 +275,7 @@ class GroupState:
             self.topics_changed = entry.index
             if isinstance(op, ops.TopicDel):
                 self.topics.forget_old_deletions()
+                self.new_topics.remove(op.tid)
                 self._callbacks.extend(partial(callback, op.tid) for callback in self.on_topic_removed)
                 for key in [key for key in self.compacted if ops.tid_of(key) == op.tid]:
                     del self.compacted[key]
@@ -322,6 +327,7 @@ class GroupState:
             "producers": self.producers.flat(),
             "ids": self.id_window.flat(),
             "change_times": self.change_times.flat(),
+            "new_topics": self.new_topics.flat(),
         }
         with_accounts = self.settings.feature_level >= ops.ACCOUNTS_LEVEL
         if with_accounts:
@@ -365,6 +371,7 @@ class GroupState:
                 self.pop.set_failures(gid, key, offset, count)
             self.accounts.restore(raw.get("accounts", {"accounts": [], "trail": []}))
             self.change_times.restore(raw.get("change_times", {}))
+            self.new_topics.restore(raw.get("new_topics", {}))
             self.compacted.clear()
             for key, rows in raw.get("compacted", {}).items():
                 self.compacted[key] = Blocks([Block(*row) for row in rows])
@@ -413,6 +420,7 @@ _ENCODERS: Mapping[str, Callable[[Mapping[str, Any]], dict[str, Any]]] = {
     "transactions": Transactions.encode,
     "producers": Producers.encode,
     "change_times": ChangeTimes.encode,
+    "new_topics": NewTopics.encode,
     "ids": IdWindow.encode,
 }
 

@@ -183,8 +183,10 @@ class Queue(ABC):
         """Return whether a new consumer group starts at the first message by default, or None if `is_young` is needed.
 
         This is RocketMQ's rule, which ensures that a subscriber to a new topic misses nothing. A queue is young if it
-        still starts at offset 0 and that message is near the end of the log. The result depends only on the log, so it
-        is the same under every leader. A retry topic holds the group's own work and is always read in full.
+        still starts at offset 0 and that message is near the end of the log. In a topic's first minutes, it stays young
+        even if that message is deleted. The result is the same under every leader.
+
+        A retry topic holds the group's own work and is always read in full.
         """
 
     @abstractmethod
@@ -287,8 +289,8 @@ class LocalQueue(Queue):
         if self.topic.name.startswith(RETRY_PREFIX):
             return True
         first, end = self.bounds()
-        if first > 0 or self._index.first_unit(self.key) > 0:  # expired, or compacted
-            return False
+        if first > 0 or self._index.first_unit(self.key) > 0:  # expired, purged or compacted
+            return self._is_in_new_topic()
         if end == 0:
             return True
         position = self._first_position
@@ -298,6 +300,12 @@ class LocalQueue(Queue):
                 return None
             position = words[0]
         return self._context.replicator.visible() - position <= YOUNG_BYTES
+
+    def _is_in_new_topic(self) -> bool:
+        context = self._context
+        now_ms = max(context.state.log_time, context.clock.wall_ms())
+        position = context.state.new_topics.position(self.topic.tid, now_ms)
+        return position is not None and context.replicator.visible() - position <= YOUNG_BYTES
 
     async def is_young(self, group: str) -> bool:
         while (young := self.young()) is None:

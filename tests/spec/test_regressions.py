@@ -40,6 +40,7 @@ from tests.spec.steps import (
     Restart,
     SeekLiteTopic,
     Send,
+    SendAtomic,
     SendBatch,
     SendByGrpc,
     SendByOutbox,
@@ -411,4 +412,19 @@ def test_a_drain_lets_a_running_broadcast_consumer_find_a_new_logical_topic(remo
         Join(mode="pop", source="eu_orders"),
         Drain(remove=remove),
         accounts=True,
+    )
+
+
+@pytest.mark.parametrize("mode", ["grpc", "grpc-fifo"])
+@pytest.mark.parametrize("kind", ["priority", "logical"])
+@pytest.mark.parametrize("only_on", [None, "broker-a"])
+def test_a_running_consumer_skips_nothing_in_a_topic_that_is_recreated_and_purged(mode, kind, only_on):
+    check(
+        CreateTopic(only_on=only_on),
+        Join(mode=mode),
+        SendDelayed(),
+        RecreateTopic(kind=kind),
+        *[Send()] * 4,
+        Purge(),
+        *[SendAtomic()] * 4,
     )

@@ -6,7 +6,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.metadata.new_topics import NEW_MS
 from broker.metadata.ops import OffsetsPut, tid_of
+from broker.metadata.state import GroupState
 from tests.broker.helpers.cron_schedules import CALM
 from tests.broker.helpers.first_offset import reported
 from tests.broker.helpers.pop import create
@@ -40,6 +42,24 @@ async def test_a_queue_that_is_added_while_a_group_is_offline_is_read_from_its_f
             assert await reader.committed(Queue("orders", "broker-a", 1)) is None
         async with mq.subscribe("orders", group="g") as consumer:
             assert await bodies(consumer, 3) == ["0", "1", "2", "3"]
+
+
+@simulate(seeds=1, settings=CALM())
+async def test_a_purged_queue_is_young_only_while_its_topic_is_new(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await mq.admin.create_topic("orders", queues=1)
+        await mq.send("orders", "purged")
+        await mq.admin.purge_topic("orders")
+        await mq.send("orders", "kept")
+        state, restored = sim.leader("broker-a").replicas()[0].state, GroupState()
+        restored.restore(state.snapshot()())
+        assert restored.new_topics.position(state.topics.get(b"orders").tid, state.log_time) is not None
+        await sim.leader("broker-a").kill()
+        async with mq.pop("orders", group="early") as consumer:
+            assert await bodies(consumer, 3) == ["kept"]
+        await trio.sleep(NEW_MS / 1000)
+        async with mq.pop("orders", group="late") as consumer:
+            assert await bodies(consumer, 3) == []
 
 
 @pytest.mark.trio
