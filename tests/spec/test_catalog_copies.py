@@ -255,3 +255,36 @@ def test_one_deletion_under_two_generations_is_not_taken_for_a_missed_one():
     keeping = Version(3, "later keeps offsets", dropped=(2, "repeated"))
     assert not _drops_offsets(keeping, Version(2, "repeated", dropped=(1, "repeated")))
     assert _drops_offsets(keeping, Version(1, "first", dropped=(1, "first")))
+
+
+@in_cluster
+async def test_a_drain_waits_until_the_others_have_a_deletion_that_they_missed(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET, rights=RIGHTS)
+    await trio.sleep(AGREE_S)
+    await a.kill()
+    with pytest.raises(ChangeFailed):
+        await mq.admin.delete_account("shop")
+    catch_up = Reconciler._catch_up
+
+    async def slowly(*given):
+        await trio.sleep(5)
+        return await catch_up(*given)
+
+    with patch.object(Reconciler, "_catch_up", slowly):
+        await a.boot()
+        await trio.sleep(1)
+        assert not (await mq.admin.drain_replica_group("broker-b")).left
+        await b.kill()
+    await trio.sleep(40)
+    assert not await a.logs_in("shop", SECRET)
+
+
+def test_a_drain_warns_of_a_change_that_stays_local(caplog):
+    @in_cluster
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.update_group("billing", max_retries=3)
+        await mq.admin.update_group("billing", max_retries=5, broker="broker-b")
+        assert not (await mq.admin.drain_replica_group("broker-b")).left
+
+    scenario()
+    assert "broker-b disagrees with the other replica groups on consumer group billing" in caplog.text

@@ -35,6 +35,7 @@ __all__ = [
     "read_catalogs",
     "summary",
     "topic_tables",
+    "unshared",
 ]
 
 Catalogs = Mapping[str, Sequence[CatalogEntry]]
@@ -160,6 +161,18 @@ def differences(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable], now_
             yield Difference(subject, "missing" if key in alive else "deleted", tuple(having), lacking)
         elif outdated and newest.kind != SUBSCRIPTION:
             yield Difference(subject, "unequal", tuple(group for group in having if group not in outdated), outdated)
+
+
+async def unshared(session: Session, leaders: Mapping[str, str], group: str) -> list[str]:
+    """Return the accounts and consumer groups on which one replica group disagrees with all other `leaders`."""
+    catalogs = {
+        name: [entry for entry in entries if entry.kind in (ACCOUNT, CONSUMER_GROUP)]
+        for name, entries in (await read_catalogs(session, leaders)).items()
+    }
+    if group not in catalogs or len(catalogs) == 1:
+        return []
+    pairs = ({group: catalogs[group], other: catalogs[other]} for other in catalogs if other != group)
+    return sorted(set.intersection(*({each.subject for each in differences(pair, {}, 0)} for pair in pairs)))
 
 
 def _unbound(entry: CatalogEntry) -> CatalogEntry:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import anyio
 
-from trimq.admin.catalog import copy_catalog, summary
+from trimq.admin.catalog import NAMED_MAX, copy_catalog, summary, unshared
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_table
@@ -54,6 +54,8 @@ POLL_S = 0.25
 UNREGISTER_S = 30.0
 DELIVERIES_S = 30.0
 """How long a removal waits for the gRPC consumers that have received messages through the replica group."""
+CATALOG_S = 10
+"""A cluster-wide change reaches the other replica groups within this time."""
 QUIET_S = 35.0
 """Producers of plain topics cache routes for up to 30 s."""
 
@@ -412,6 +414,7 @@ class Drain:
                     if steps := await current.close(preview=True):  # a topic was created or reopened
                         return [f"repeat the drain for {step}" for step in steps]
                     await self.hand_over()  # consumers may have subscribed in the meantime
+                    await self._wait_for_catalog()
                 left = left or await current.left(release=True)
                 if not left:
                     await self._warn_of_given_up(address)
@@ -423,6 +426,21 @@ class Drain:
                 return left
             notify(left)
             await anyio.sleep(POLL_S)
+
+    async def _wait_for_catalog(self) -> None:
+        """Let the others follow the changes that only this group has. A local change never spreads, so only warn."""
+        known = await _leaders(self.session)
+        leaders = {name: address for name, address in known.items() if name in (self.group, *self.others)}
+        deadline = anyio.current_time() + CATALOG_S
+        while subjects := await unshared(self.session, leaders, self.group):
+            if anyio.current_time() >= deadline:
+                log.warning(
+                    "warning: %s disagrees with the other replica groups on %s. Repeat any change that they have"
+                    " missed: see trimq doctor",
+                    *(self.group, ", ".join(subjects[:NAMED_MAX]) + (" and more" if subjects[NAMED_MAX:] else "")),
+                )
+                return
+            await anyio.sleep(1)
 
     async def _warn_of_given_up(self, address: str) -> None:
         """These cannot hold up the drain, because only retention deletes them, even if an operator has resumed them."""
