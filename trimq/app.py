@@ -310,6 +310,8 @@ class App:
         if to is not None:
             check_topic(to)
         wanted = shared.pop("filter", EVERYTHING)
+        defaults = PopOptions if pop else PushOptions
+        shared = {name: value for name, value in shared.items() if not defaults.is_default(name, value)}
 
         def decorate(function: F) -> F:
             refuse_generator(function)

@@ -136,6 +136,14 @@ def test_in_one_group_a_failed_message_comes_back_to_its_own_handler(mq: BrokerT
     assert set(calls) == {("bill", "orders", 1), ("bill", "orders", 2), ("refund", "refunds", 1)}
 
 
+def test_handlers_share_a_group_if_they_differ_only_in_naming_a_default() -> None:
+    app = App()
+    app.on("orders", group="billing", pop=True)(print)
+    app.on("refunds", group="billing", pop=True, ordered=False, invisible=60, start=trimq.Start.LAST)(print)
+    with pytest.raises(trimq.errors.BadRequest, match="with different options"):
+        app.on("fees", group="billing", pop=True, max_attempts=16)(print)  # it overrides the group's retry policy
+
+
 def test_handlers_that_cannot_share_a_group_are_refused() -> None:
     app = App()
     app.on("orders", group="billing")(print)

@@ -192,6 +192,14 @@ class ConsumerOptions:
                 f"max_attempts={self.max_attempts}"
             )
 
+    @classmethod
+    def is_default(cls, name: str, value: object) -> bool:
+        """Return whether passing this option has the same effect as omitting it."""
+        default = getattr(cls, name)
+        if isinstance(value, Limits):
+            return value == default and value.process_s is DEFAULT_PROCESS_S
+        return value is default if name == "max_attempts" else bool(value == default)
+
     @property
     def in_queue_order(self) -> bool:
         return bool(self.ordered) and self.ordered != "key"
