@@ -14,10 +14,10 @@ from trimq.client.model import Message, from_ms, to_ms
 from trimq.client.once import check_key
 from trimq.client.telemetry import carried
 from trimq.errors import BadRequest
+from trimq.message.ids import source_time_ms
 from trimq.message.names import check_topic
 from trimq.message.properties import EXPIRES
 from trimq.outbox.database import Connection, driver_of, explain_sqlite_errors, is_async, run
-from trimq.remoting.system import SystemClock
 
 __all__ = [
     "COMPRESS_OVER",
@@ -115,7 +115,7 @@ def _encode_fields(message: Message) -> str:
         check_key(message.idempotency_key)
     at = None if message.at is None else to_ms(message.at)
     if message.delay is not None:
-        at = SystemClock().wall_ms() + round(message.delay / timedelta(milliseconds=1))
+        at = source_time_ms() + round(message.delay / timedelta(milliseconds=1))
     expires = {} if message.ttl is None else {EXPIRES: str(expiry(message, message.ttl))}
     fields = {
         "id": message.id,
