@@ -199,7 +199,7 @@ def explore(seed: int, reached: Counter[str]) -> str:
 
 def campaign(explore, module: str, description: str) -> int:
     parser = argparse.ArgumentParser(prog=f"python -m tests.spec.{module}", description=description)
-    parser.add_argument("--seeds", type=int, default=300, help="number of disasters")
+    parser.add_argument("--seeds", type=int, default=300, help="number of runs")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)  # a killed broker logs errors
@@ -209,7 +209,7 @@ def campaign(explore, module: str, description: str) -> int:
             violations += 1
             print(violation, flush=True)
     print(", ".join(f"{name} {count}" for name, count in sorted(reached.items())))
-    print(f"{options.seeds} disasters: {violations} violations")
+    print(f"runs: {options.seeds}, violations: {violations}")
     return int(violations > 0)
 
 
