@@ -176,6 +176,22 @@ async def test_a_dead_letter_is_not_tracked_as_consumed(sim):
             (TrackKind.DEAD_LETTER, "no amount"),
             (TrackKind.CONSUMED, ""),
         ]
+        async with mq.admin.dead_letters("g") as letters:
+            assert [done.ok async for done in letters.redrive()] == [True]
+        [track] = await mq.admin.track(await mq.admin.message(sent[0].id, "t"))
+        assert track.detail == "no amount (since redriven)"
+
+
+@one_node
+async def test_tracking_notes_that_a_message_behind_an_unfinished_one_may_be_finished(sim):
+    async with sim.client() as mq:
+        sent = await one_queue(mq, b"slow", b"quick")
+        async with consume(mq, "pop") as consumer:
+            await anext(consumer)
+            await take(consumer, 1)
+            slow, quick = [(await mq.admin.track(await mq.admin.message(each.id, "t")))[0] for each in sent]
+        assert (slow.kind, slow.detail) == (TrackKind.NOT_CONSUME_YET, "")
+        assert "may be finished" in quick.detail
 
 
 @every_consumer

@@ -30,6 +30,7 @@ from msgspec import to_builtins
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page, require_continued
+from trimq.admin.redriven import RedriveProgress, redrive_marks, redrive_progress
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
 from trimq.admin.topics import (
@@ -54,7 +55,6 @@ from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
 from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, EXPIRES, FIRST_FAILURE, RETRIED_DLQ
 from trimq.message.record import unpack_records
-from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, SearchOffsetHeader
@@ -219,21 +219,6 @@ class DeadLetterPage:
     scanned: int
 
 
-@dataclass(frozen=True, slots=True)
-class _Progress:
-    """The redriven offsets of one queue: all below `done`, plus those marked individually."""
-
-    done: int = 0
-    marked: frozenset[int] = frozenset()
-
-    def __contains__(self, offset: int) -> bool:
-        return offset < self.done or offset in self.marked
-
-    def open_in(self, held: QueueRange) -> int:
-        first = min(max(held.first, self.done), held.end)
-        return held.end - first - sum(first <= offset < held.end for offset in self.marked)
-
-
 class DeadLetterAdmin(AdminBase):
     """The dead-letter methods of `Admin`."""
 
@@ -274,7 +259,7 @@ class DeadLetterAdmin(AdminBase):
             return DeadLetterQueue(
                 group,
                 sum(each.messages for each in queues),
-                sum(progress.get(each.queue, _Progress()).open_in(each) for each in queues),
+                sum(progress.get(each.queue, RedriveProgress()).open_in(each) for each in queues),
                 max((each.last_ms for each in queues), default=0),
                 sum(recent),
             )
@@ -282,11 +267,11 @@ class DeadLetterAdmin(AdminBase):
         found = await in_parallel(sorted(groups), count)
         return sorted((each for each in found if each.total), key=lambda each: -each.last_ms)
 
-    async def _redriven(self, group: str, queues: Sequence[QueueRange]) -> dict[Queue, _Progress]:
+    async def _redriven(self, group: str, queues: Sequence[QueueRange]) -> dict[Queue, RedriveProgress]:
         found = {}
         for each in queues:
             with optional(f"redriven letters of {group}"):
-                found[each.queue] = await _progress(self._instance, self._routed, group, each.queue)
+                found[each.queue] = await redrive_progress(self._instance, self._routed, group, each.queue)
         return found
 
     async def browse_dead_letters(
@@ -374,30 +359,14 @@ async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> 
                 query = QueryOffsetHeader(consumer_group=redrive_group(group), topic=queue.topic, queue_id=queue.id)
                 first = await offset(queue, RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, search)
                 done = await offset(queue, RequestCode.QUERY_CONSUMER_OFFSET, query)
-                found += _Progress(max(first, done), await _marks(session, group, queue) or frozenset()).open_in(held)
+                found += RedriveProgress(
+                    max(first, done), await redrive_marks(session, group, queue) or frozenset()
+                ).open_in(held)
         return found
 
     names = await session.topics()
     groups = [name.removeprefix(DLQ_PREFIX) for name in names if name.startswith(DLQ_PREFIX)]
     return {group: found for group, found in zip(groups, await in_parallel(groups, count), strict=True) if found}
-
-
-async def _progress(instance: Instance, session: Session, group: str, queue: Queue) -> _Progress:
-    try:
-        done = await BrokerApi(instance).committed(redrive_group(group), queue) or 0
-        return _Progress(done, await _marks(session, group, queue) or frozenset())
-    except BrokerError as error:
-        if error.code != ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
-            raise
-        return _Progress()  # nothing was ever redriven
-
-
-async def _marks(session: Session, group: str, queue: Queue, added: Sequence[int] = ()) -> frozenset[int] | None:
-    """Mark `added` as redriven out of order and return all marks, or None if the broker does not support them."""
-    ext = {"consumerGroup": redrive_group(group), "topic": queue.topic, "queueId": str(queue.id)}
-    ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-    response = await session.request(queue.group, RequestCode.MARK_REDRIVEN, ext, encode_body(added), ok=ok)
-    return frozenset(decode_body(response.body, list[int])) if response.code == ResponseCode.SUCCESS else None
 
 
 class DeadLetters:
@@ -423,7 +392,7 @@ class DeadLetters:
         reader = self._reader
         for queue in await self._queues():
             first, end = await reader.bounds(queue)
-            progress = await _progress(self._instance, self._session, self.group, queue)
+            progress = await redrive_progress(self._instance, self._session, self.group, queue)
             at = first if again else max(first, progress.done)
             while at < end:
                 batch = await reader.read(queue, at, max=PAGE, wait=0)
@@ -481,7 +450,7 @@ class DeadLetters:
         if queue in await self._queues():
             for message in (await self._reader.read(queue, offset, max=1, wait=0)).messages:
                 if message.offset == offset:
-                    progress = await _progress(self._instance, self._session, self.group, queue)
+                    progress = await redrive_progress(self._instance, self._session, self.group, queue)
                     return _dead_letter(message, redriven=offset in progress)
         elif any(held.queue == queue for held in await unreadable_queues(self._session, self._topic)):
             report_unreadable(queue)
@@ -552,7 +521,7 @@ class DeadLetters:
         for queue, offset in reached.items():
             await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, set_back=True, tool=True)
         for queue, offsets in out_of_order.items():
-            if await _marks(self._session, self.group, queue, offsets) is None:
+            if await redrive_marks(self._session, self.group, queue, offsets) is None:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
 
@@ -638,7 +607,7 @@ class DeadLetters:
 
 async def _require_readable(instance: Instance, session: Session, group: str, *, only_open: bool) -> None:
     for held in await unreadable_queues(session, dlq_topic(group)):
-        if not only_open or (await _progress(instance, session, group, held.queue)).open_in(held):
+        if not only_open or (await redrive_progress(instance, session, group, held.queue)).open_in(held):
             report_unreadable(held.queue)
 
 

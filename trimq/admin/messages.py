@@ -11,6 +11,7 @@ import enum
 import re
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -20,6 +21,7 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
+from trimq.admin.redriven import redrive_progress
 from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
 from trimq.admin.topics import readers_of, report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
@@ -35,7 +37,7 @@ from trimq.message.properties import DLQ_REASON
 from trimq.message.record import unpack_records
 from trimq.message.trace import TRACE_TOPIC, Step, read_steps
 from trimq.wire.body.running import ConsumeDirectlyResult
-from trimq.wire.body.stats import ConsumerConnection, ConsumeStats, QueryConsumeQueue
+from trimq.wire.body.stats import ConsumerConnection, ConsumeStats, OffsetWrapper, QueryConsumeQueue
 from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -81,12 +83,13 @@ class TrackKind(enum.Enum):
     PULL = "PULL"
     """The group's members are pull consumers, which track their own progress."""
     NOT_CONSUME_YET = "NOT_CONSUME_YET"
+    """The group's offset is not past the message. `Track.detail` notes if it may be finished all the same."""
     NOT_ONLINE = "NOT_ONLINE"
     """No member is connected, and the group's offset is not past the message."""
     CONSUME_BROADCASTING = "CONSUME_BROADCASTING"
     """Every member consumes independently and stores its own offset."""
     DEAD_LETTER = "DEAD_LETTER"
-    """The message was dead-lettered, and `Track.detail` is the reason. mqadmin reports this as CONSUMED."""
+    """The message was dead-lettered. `Track.detail` has the reason, and notes a redrive. mqadmin reports CONSUMED."""
     UNKNOWN = "UNKNOWN"
 
 
@@ -328,7 +331,11 @@ class MessageAdmin(AdminBase):
             return Track(group, track.kind, unchecked) if track.kind is TrackKind.CONSUMED else track
         for letter in found:
             if letter.topic == message.topic:
-                return Track(group, TrackKind.DEAD_LETTER, letter.all_properties.get(DLQ_REASON, ""))
+                detail = letter.all_properties.get(DLQ_REASON, "")
+                with suppress(Denied):
+                    if letter.offset in await redrive_progress(self._instance, self._routed, group, letter.queue):
+                        detail = f"{detail} (since redriven)".lstrip()
+                return Track(group, TrackKind.DEAD_LETTER, detail)
         return await self._progress_of(group, message)
 
     async def _progress_of(self, group: str, message: Received) -> Track:
@@ -344,8 +351,9 @@ class MessageAdmin(AdminBase):
             return Track(group, TrackKind.UNKNOWN, error.message)
         if stats is None:
             return Track(group, TrackKind.UNKNOWN, f"the consumer group does not exist in {at}")
-        if (passed := _passed(stats, message)) is None:
+        if (offsets := _offsets_for(stats, message)) is None:
             return Track(group, TrackKind.UNKNOWN, UNTRACKABLE)
+        passed = offsets.consumerOffset > message.offset
         if passed and consumers is not None and _filtered(consumers, message):
             return Track(group, TrackKind.CONSUMED_BUT_FILTERED)
         if passed:
@@ -353,9 +361,10 @@ class MessageAdmin(AdminBase):
             return Track(
                 group, TrackKind.CONSUMED, f"may be waiting for a retry instead ({retries} pending)" if retries else ""
             )
-        if consumers is None:
-            return Track(group, TrackKind.NOT_ONLINE)
-        return Track(group, TrackKind.NOT_CONSUME_YET)
+        kind = TrackKind.NOT_ONLINE if consumers is None else TrackKind.NOT_CONSUME_YET
+        if offsets.consumerOffset < message.offset < offsets.pullOffset:
+            return Track(group, kind, "may be finished instead: the offset waits for an earlier message")
+        return Track(group, kind)
 
     async def trace(self, id: str, trace_topic: str = TRACE_TOPIC) -> Sequence[Step]:
         """Return the trace of a message, by unique id or business key, in chronological order.
@@ -570,14 +579,14 @@ def _messages(body: bytes, group: str) -> list[Received]:
     return found
 
 
-def _passed(stats: ConsumeStats, message: Received) -> bool | None:
+def _offsets_for(stats: ConsumeStats, message: Received) -> OffsetWrapper | None:
     queue = message.queue
     for mq, offsets in stats.offsetTable.items():
         if (mq.topic, mq.brokerName, mq.queueId) == (queue.topic, queue.group, queue.id):
-            return offsets.consumerOffset > message.offset
+            return offsets
         if mq.brokerName == LOGICAL_GROUP != queue.group:
             return None  # a message found by id or key has the id and offset of its physical queue
-    return False
+    return OffsetWrapper()
 
 
 def _filtered(consumers: ConsumerConnection, message: Received) -> bool:
