@@ -61,3 +61,50 @@ def test_a_restore_refuses_to_rewind_running_consumers(old: str, new: str, fresh
     with blocking.connect(new) as mq, mq.subscribe(topic, group=group) as consumer:
         next(iter(consumer))
         assert f"{group} has running consumers" in run("restore", tmp_path, "-n", new, "--rewind", status=1).stderr
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+def test_a_restore_gives_no_finished_message_to_a_running_consumer(old, new, fresh, tmp_path, mode):
+    topic, other, group = fresh("t"), fresh("other"), fresh("g")
+    trio.run(fill, old, topic, group, 60)
+    run("backup", tmp_path, "-n", old, "-t", topic)
+    with blocking.connect(new) as mq:
+        for name in topic, other:
+            mq.admin.create_topic(name, queues=3)
+        with getattr(mq, mode)(topic, group=group):
+            assert "would get finished messages" in run("restore", tmp_path, "-n", new, status=1).stderr
+        for name in other, topic:  # it reads another topic, and then nothing is left to copy
+            with getattr(mq, mode)(name, group=group):
+                assert "finished messages" not in run("restore", tmp_path, "-n", new).stderr
+
+
+@pytest.mark.parametrize("tool", ["restore", "mirror"])
+def test_a_dead_letter_that_was_redriven_by_id_stays_marked(old, new, fresh, tmp_path, tool):
+    topic, group = fresh("t"), fresh("g")
+    letters_topic = f"%DLQ%{group}"
+
+    async def reject_and_redrive():
+        async with trimq.connect(old) as mq:
+            await mq.admin.create_topic(topic, queues=1)
+            async with mq.subscribe(topic, group=group) as consumer:
+                for text in "purged", "a", "b", "c":
+                    await mq.send(topic, text)
+                    async with await anext(consumer):
+                        raise trimq.DeadLetter("refused")
+                    if text == "purged":
+                        await mq.admin.purge_topic(letters_topic)
+            async with mq.admin.dead_letters(group) as letters:
+                chosen = [letter async for letter in letters.read() if letter.body == b"b"]
+                assert [done.ok async for done in letters.redrive(chosen, mark=True)] == [True]
+
+    async def still_open():
+        async with trimq.connect(new) as mq, mq.admin.dead_letters(group) as letters:
+            return [letter.body async for letter in letters.read(again=False)]
+
+    trio.run(reject_and_redrive)
+    if tool == "mirror":
+        run("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", letters_topic, "--until-quiet", "1")
+    else:
+        run("backup", tmp_path, "-n", old, "-t", letters_topic)
+        run("restore", tmp_path, "-n", new)
+    assert trio.run(still_open) == [b"a", b"c"]

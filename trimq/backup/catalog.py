@@ -1,4 +1,4 @@
-"""The trimq-specific part of a backup: the catalog, cron schedules and savepoints.
+"""The trimq-specific part of a backup: the catalog, cron schedules, savepoints and the marks of redriven letters.
 
 Brokers that do not support a request (Apache RocketMQ or an older trimq) are skipped. Every function that may skip
 something records it in the set `left_out`, which the commands print.
@@ -7,7 +7,7 @@ something records it in the set `left_out`, which the commands print.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 
 import msgspec
@@ -24,13 +24,15 @@ from trimq.admin.history import (
     savepoints_at,
     schedules_at,
 )
+from trimq.admin.redriven import redrive_marks
 from trimq.admin.replica_groups import is_trimq, is_unsupported
 from trimq.admin.session import if_supported
 from trimq.backup.cluster import AT_ONCE, BrokerLayout, replica_groups_of
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadRequest, BrokerError
+from trimq.errors import BadRequest, BrokerError, Denied
 from trimq.message import properties
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP
+from trimq.plural import plural
 from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import ACCOUNT, TOPIC, AccountRecord, CatalogEntry, combine
 from trimq.wire.body.history import RestoredSavepoint, SavepointRow
@@ -45,6 +47,7 @@ __all__ = [
     "SavepointRecord",
     "put_accounts",
     "put_entries",
+    "put_marks",
     "put_savepoint",
     "put_schedules",
     "read_accounts",
@@ -83,12 +86,26 @@ class SavepointRecord(msgspec.Struct, frozen=True, kw_only=True):
         return {trimq.Queue(topic, broker, queue): offset for topic, broker, queue, offset in self.ends}
 
 
+class SavedMarks(msgspec.Struct, frozen=True, kw_only=True):
+    """The dead letters of one queue that were redriven individually."""
+
+    topic: str
+    broker: str
+    queue: int
+    offsets: list[int]
+
+    @property
+    def place(self) -> trimq.Queue:
+        return trimq.Queue(self.topic, self.broker, self.queue)
+
+
 class SavedCatalog(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[CatalogEntry] = []
     """All entries except accounts, which have their own file, and topic kinds, which are saved with the topics."""
     schedules: list[SavedSchedule] = []
     cuts: list[SavepointRecord] = []
     """The savepoints, under their name in the file format."""
+    redriven: list[SavedMarks] = []
     left_out: list[str] = []
 
     def restricted(self, topics: Collection[str], groups: Collection[str]) -> SavedCatalog:
@@ -101,6 +118,7 @@ class SavedCatalog(msgspec.Struct, frozen=True, kw_only=True):
                 msgspec.structs.replace(savepoint, ends=[row for row in savepoint.ends if row[0] in topics])
                 for savepoint in self.cuts
             ],
+            redriven=[each for each in self.redriven if each.topic in topics],
             left_out=self.left_out,
         )
 
@@ -117,7 +135,29 @@ async def read_saved(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> S
     entries = await read_entries(mq, brokers, left_out)
     schedules = [each for group in groups for each in await _read_schedules(mq, group, topics, logical, left_out)]
     savepoints = await _read_savepoints(mq, groups, topics)
-    return SavedCatalog(entries=entries, schedules=schedules, cuts=savepoints, left_out=sorted(left_out))
+    redriven = await _read_marks(mq, brokers)
+    return SavedCatalog(
+        entries=entries, schedules=schedules, cuts=savepoints, redriven=redriven, left_out=sorted(left_out)
+    )
+
+
+async def _read_marks(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[SavedMarks]:
+    async def read(queue: trimq.Queue) -> SavedMarks:
+        try:
+            marks = await redrive_marks(mq.admin.session, queue.topic.removeprefix(DLQ_PREFIX), queue)
+        except Denied as error:
+            log.warning("cannot tell which dead letters in %s were redriven: %s", queue, error.message)
+            marks = None
+        return SavedMarks(topic=queue.topic, broker=queue.group, queue=queue.id, offsets=sorted(marks or ()))
+
+    queues = [
+        trimq.Queue(topic, name, number)
+        for name, broker in brokers.items()
+        for topic, config in broker.topics.items()
+        if topic.startswith(DLQ_PREFIX)
+        for number in range(config.readQueueNums)
+    ]
+    return [each for each in await map_concurrently(read, queues, most=AT_ONCE) if each.offsets]
 
 
 async def read_entries(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], left_out: set[str]) -> list[CatalogEntry]:
@@ -196,6 +236,18 @@ async def put_entries(
         merged = await merge_at(mq.admin.session, group, entries, restore=True)
         if merged is None and any(each.topic for each in entries):
             left_out.add(SUBSCRIPTIONS)
+
+
+async def put_marks(mq: trimq.Client, queue: trimq.Queue, offsets: Sequence[int], place: Callable[[int], int]) -> None:
+    """Mark the copies of redriven dead letters. `place` maps an offset to that of the first copy at or after it."""
+    copies = [place(offset) for offset in offsets if place(offset + 1) == place(offset) + 1]
+    group, problem = queue.topic.removeprefix(DLQ_PREFIX), "the broker cannot mark them"
+    try:
+        if not copies or await redrive_marks(mq.admin.session, group, queue, copies) is not None:
+            return
+    except (BadRequest, Denied) as error:
+        problem = error.message
+    log.warning("%s in %s will count as not redriven: %s", plural(len(copies), "dead letter"), queue, problem)
 
 
 async def put_schedules(

@@ -36,6 +36,7 @@ from trimq.backup.catalog import (
     SCHEDULES,
     SavedCatalog,
     put_entries,
+    put_marks,
     put_savepoint,
     put_schedules,
     read_entries,
@@ -377,6 +378,9 @@ class Mirror:
         await copy_request_modes(self._source, self._target, self._pairs, topics)
         if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
             self._left_out.add(LITE_POSITIONS)
+        for marks in catalog.redriven:
+            if track := tracks.get(marks.place):
+                await put_marks(self._target, self._destination.queue(marks.place), marks.offsets, track.place)
         await self._release(catalog, tracks)
         return True
 

@@ -30,14 +30,21 @@ from trimq.admin.replica_groups import is_trimq
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting
 from trimq.admin.waiting import destination as due_in
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
-from trimq.backup.catalog import ACCOUNTS, SavedCatalog, put_accounts, put_entries, put_savepoint, put_schedules
+from trimq.backup.catalog import (
+    ACCOUNTS,
+    SavedCatalog,
+    put_accounts,
+    put_entries,
+    put_marks,
+    put_savepoint,
+    put_schedules,
+)
 from trimq.backup.cluster import (
     BrokerLayout,
     QueueSpan,
     belongs_to,
     define,
     describe,
-    has_members,
     queue_count,
     replica_groups,
     restrict,
@@ -47,6 +54,7 @@ from trimq.backup.cluster import (
 )
 from trimq.backup.destination import Destination, pair
 from trimq.backup.identity import unique_id
+from trimq.backup.running import require_stopped, require_unread, warn_if_read
 from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
@@ -297,13 +305,15 @@ async def restore(
     groups = {group for broker in wanted.values() for group in broker.groups}
     catalog = (manifest.catalog or SavedCatalog()).restricted(names, groups)
     savepoints = {savepoint.name: savepoint.offsets for savepoint in catalog.cuts}
+    marks = {each.place: each.offsets for each in catalog.redriven}
     destination = Destination(mq, brokers)
     await destination.plan(wanted)
     pairs = destination.pairs
     if rewind:
-        await _require_stopped(mq, wanted, pairs)
+        await require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
+    await require_unread(mq, manifest, queues, destination)
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
@@ -314,10 +324,15 @@ async def restore(
     moved = begin(sum(span.count for span in queues) - expired + delayed.total())
     async with mq.pull() as reader, open_copy_producers(mq) as producers:
         waits = await _waiting_there(mq, reader, destination.layouts) if delayed else {}
-        work = partial(_restore_queue, reader, producers, folder, moved, wanted, destination, savepoints, delayed)
+        work = partial(
+            _restore_queue, reader, producers, folder, moved, wanted, destination, savepoints, marks, delayed
+        )
         done = await map_concurrently(work, queues, most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
+        for span, each in zip(queues, done, strict=True):
+            await put_marks(mq, each.queue, marks.get(span.place, ()), each.moved_to.__getitem__)
+        await warn_if_read(mq, [key for each in done for key, offset in each.offsets.items() if each.before < offset])
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
         for queue, records in _delayed(folder, wanted, destination):
             new = []
@@ -419,16 +434,6 @@ async def _cannot_inspect(mq: trimq.Client, broker: str, error: Denied | BrokerE
     return broker != LOGICAL_GROUP and not await is_trimq(mq.admin.session, broker)
 
 
-async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
-    """Raise if a consumer group has running members, whose next commit would undo a rewind."""
-    for name, broker in brokers.items():
-        for group in broker.offsets:
-            if await has_members(mq, group, pairs[name]):
-                raise BadRequest(
-                    f"consumer group {group} has running consumers", advice="stop them, or restore without --rewind"
-                )
-
-
 def _delayed(
     folder: Path, brokers: Mapping[str, BrokerLayout], destination: Destination
 ) -> Iterator[tuple[trimq.Queue, list[Record]]]:
@@ -494,6 +499,8 @@ class _Queue:
     before: int
     offsets: Mapping[tuple[str, trimq.Queue], int]
     savepoint_ends: Mapping[str, int]
+    moved_to: Mapping[int, int]
+    """Source → destination offset, for the offsets that the backup refers to."""
     delivered: Sequence[Named]
     """Delayed messages from an interrupted run that have since been delivered."""
 
@@ -506,6 +513,7 @@ async def _restore_queue(
     brokers: Mapping[str, BrokerLayout],
     destination: Destination,
     savepoints: Mapping[str, Mapping[trimq.Queue, int]],
+    marks: Mapping[trimq.Queue, Sequence[int]],
     delayed: Container[Named],
     span: QueueSpan,
 ) -> _Queue:
@@ -516,7 +524,8 @@ async def _restore_queue(
         if span.queue in read.get(span.topic, {})
     }
     savepoint_ends = {name: ends[span.place] for name, ends in savepoints.items() if span.place in ends}
-    moved_to = dict.fromkeys([*committed.values(), *savepoint_ends.values()], 0)  # source → destination offset
+    marked = [offset + step for offset in marks.get(span.place, ()) for step in (0, 1)]
+    moved_to = dict.fromkeys([*committed.values(), *savepoint_ends.values(), *marked], 0)
     oldest, before = await reader.bounds(target)
     copy = producers.copier(target, compacted=brokers[span.broker].is_compacted(span.topic))
     count = 0
@@ -533,7 +542,7 @@ async def _restore_queue(
     delivered = await _delivered(reader, target, count, delayed) if before > count else []
     offsets = {(group, target): moved_to[offset] for group, offset in committed.items()}
     ends = {name: moved_to[offset] for name, offset in savepoint_ends.items()}
-    return _Queue(target, count, min(before, count), offsets, ends, delivered)
+    return _Queue(target, count, min(before, count), offsets, ends, moved_to, delivered)
 
 
 async def _compared(

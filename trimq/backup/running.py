@@ -1,0 +1,85 @@
+"""Consumers that run during a restore. It copies the messages before the offsets, so they would get finished ones."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+import trimq
+from trimq.admin.consumers import connected
+from trimq.backup.archive import Manifest
+from trimq.backup.cluster import (
+    AT_ONCE,
+    BrokerLayout,
+    GroupQueue,
+    QueueSpan,
+    describe,
+    has_members,
+    replica_groups_of,
+    spans,
+)
+from trimq.backup.destination import Destination
+from trimq.client.timing import map_concurrently
+from trimq.errors import BadRequest, Denied
+from trimq.message.names import LOGICAL_GROUP
+
+__all__ = ["require_stopped", "require_unread", "warn_if_read"]
+
+log = logging.getLogger(__name__)
+
+
+async def require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
+    """Raise if a consumer group has running members, whose next commit would undo a rewind."""
+    for name, broker in brokers.items():
+        for group in broker.offsets:
+            if await has_members(mq, group, pairs[name]):
+                raise BadRequest(
+                    f"consumer group {group} has running consumers", advice="stop them, or restore without --rewind"
+                )
+
+
+async def require_unread(
+    mq: trimq.Client, manifest: Manifest, queues: Sequence[QueueSpan], destination: Destination
+) -> None:
+    """Raise `BadRequest` if a running consumer would get copies of messages that its group has finished."""
+    saved = {span.place: span for span in queues}
+    finished: dict[GroupQueue, int] = {}
+    for name, broker in manifest.brokers.items():
+        for group, read in broker.offsets.items():
+            for topic, offsets in read.items():
+                for number, offset in offsets.items():
+                    if span := saved.get(trimq.Queue(topic, name, number)):
+                        stored = span.count - manifest.expired.get(str(span.place), 0)
+                        finished[group, destination.queue(span.place)] = min(offset - span.first, stored)
+    running = await _being_read(mq, [key for key, count in finished.items() if count > 0])
+    if not running:
+        return
+    ends = {each.place: each.end for each in await spans(mq, await describe(mq, {queue.topic for _, queue in running}))}
+    for group, queue in running:
+        if ends.get(queue, 0) < finished[group, queue]:
+            raise BadRequest(
+                f"consumer group {group} has running consumers, which would get finished messages of {queue.topic}",
+                advice="stop them until the restore is done",
+            )
+
+
+async def warn_if_read(mq: trimq.Client, exposed: Collection[GroupQueue]) -> None:
+    """Warn of consumers that appeared during the restore. One that waits for its topic is connected to no broker."""
+    for group in sorted({group for group, _ in await _being_read(mq, exposed)}):
+        log.warning("consumer group %s ran during the restore, and may get finished messages again", group)
+
+
+async def _being_read(mq: trimq.Client, keys: Collection[GroupQueue]) -> list[GroupQueue]:
+    """Return the keys whose group has a member that subscribes to the queue's topic, in any replica group."""
+    brokers = await replica_groups_of(mq, LOGICAL_GROUP)
+    read: set[tuple[str, str]] = set()
+
+    async def look_up(group: str) -> None:
+        for broker in brokers:
+            with suppress(Denied):
+                if found := await connected(mq.admin.session, group, broker):
+                    read.update((group, topic) for topic in found[0].subscriptionTable)
+
+    await map_concurrently(look_up, sorted({group for group, _ in keys}), most=AT_ONCE)
+    return [(group, queue) for group, queue in keys if (group, queue.topic) in read]
