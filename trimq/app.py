@@ -142,6 +142,12 @@ class _Monitor(Protocol):
     async def probe(self, client: Client, topics: Sequence[str]) -> None:
         """Keep checking that the topics can be read."""
 
+    async def check_outputs(self, client: Client, topics: Sequence[str]) -> None:
+        """Check the right to send to the topics."""
+
+    async def probe_outputs(self, client: Client, topics: Sequence[str]) -> None:
+        """Keep checking that right."""
+
 
 _sending: ContextVar[tuple[Run, ...]] = ContextVar("sending", default=())
 """The runs of the `sending` blocks that the current task is in."""
@@ -553,6 +559,8 @@ class App:
             await stack.enter_async_context(self.open())
             tasks, has_started = await stack.enter_async_context(open_background()), True
             if self._monitor is not None:
+                await self._monitor.check_outputs(self.mq, self._outputs())  # before its first report
+                tasks.start_soon(self._monitor.probe_outputs, self.mq, self._outputs())
                 until_closed.start_soon(monitor, self._monitor)
                 topics = [topic for group in self._groups.values() for topic in group.handlers]
                 tasks.start_soon(self._monitor.probe, self.mq, topics)
@@ -566,6 +574,11 @@ class App:
             await until_stop()
             if self._monitor is not None:
                 self._monitor.stopping()
+
+    def _outputs(self) -> list[str]:
+        """Return the topics that receive the return values of handlers and tasks."""
+        topics = {each.to for group in self._groups.values() for each in group.handlers.values() if each.to}
+        return sorted(topics | {task.settings.results_topic for task in self._tasks if task.has_results})
 
     def _readers_of(self, group: Group) -> dict[str, ArgumentReader]:
         return {

@@ -611,6 +611,21 @@ async def test_a_worker_whose_pops_are_denied_reports_that(cluster, mq):
         nursery.cancel_scope.cancel()
 
 
+@in_cluster(Setup(accounts=True), groups=1)
+async def test_a_worker_that_may_not_send_its_output_reports_that(cluster, mq):
+    await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"], use=["g"]))
+    reporter = Reporter(Path(), max_jobs=None, max_bytes=None)
+    async with cluster.connect("reader") as own, trio.open_nursery() as nursery:
+        await reporter.check_outputs(own, ["out"])
+        assert "--send out" in WorkerStatus(1, reporter.report, 0).problems[0]
+        nursery.start_soon(reporter.probe_outputs, own, ["out"])
+        for change, is_denied in (mq.admin.grant, False), (mq.admin.revoke, True):
+            await change("reader", rights_of(send=["out"]))
+            await trio.sleep(3)
+            assert bool(WorkerStatus(1, reporter.report, 0).problems) == is_denied
+        nursery.cancel_scope.cancel()
+
+
 @in_cluster()
 async def test_keys_that_need_the_brokers_own_account_say_so(cluster, mq):
     await mq.admin.create_account("root", secret=SECRET, admin=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
@@ -14,15 +14,14 @@ from trimq.client.client import Client
 from trimq.client.model import Received, Start
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.pop_lease import owner_of
-from trimq.errors import BadRequest, BrokerError, TrimqError
+from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
-from trimq.tasks.schedule import SCHEDULE
+from trimq.tasks.rights import require_right_to_send
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
-from trimq.wire.codes import RequestCode
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
 
@@ -131,15 +130,8 @@ class TaskWorker:
         is_complete = await task.topic_in(self._client).declare()
         if task.has_results:
             await task.results_topic_in(self._client).declare()
-            await self._require_right_to_send(task.settings.results_topic)
+            await require_right_to_send(self._client, task.settings.results_topic)
         return is_complete
-
-    async def _require_right_to_send(self, topic: str) -> None:
-        """Raise `Denied` now, and not after a job has run. This request needs that right, and changes nothing."""
-        session, route = self._client.admin.session, await self._client.instance.routes.route(topic)
-        for group in [group for group in route.groups if group.leader is not None][: session.logged_in]:
-            with suppress(BrokerError):
-                await session.request(group.name, RequestCode.DELETE_SCHEDULE, {"topic": topic, "name": SCHEDULE})
 
     async def store_result(self, job: Received, result: object) -> None:
         if WANTS_RESULT not in job.properties or not self._task.has_results:

@@ -43,7 +43,7 @@ class WorkerStatus:
         if self.report.limit:
             return [f"it has reached its limit on {self.report.limit}"]
         unread = [f"cannot read {topic}: {problem}" for topic, problem in self.report.problems.items()]
-        return [*filter(None, [self.report.denial]), *unread]
+        return [*filter(None, [self.report.denial]), *self.report.denied_outputs.values(), *unread]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,11 @@ import msgspec
 
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
-from trimq.errors import TrimqError
+from trimq.client.timing import map_concurrently
+from trimq.errors import Denied, TrimqError
+from trimq.logs import library_log
 from trimq.platform import resident_bytes
+from trimq.tasks.rights import require_right_to_send
 
 if TYPE_CHECKING:
     from trimq.app import CallNext
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from trimq.client.push_consumer import PushConsumer
 
 __all__ = ["Jobs", "Report", "Reporter", "crowded_flag", "read_report"]
+
+log = library_log(__name__)
 
 REPORT_S: Final = 0.25
 PROBE_EVERY_S: Final = 1.0
@@ -53,6 +58,8 @@ class Report(msgspec.Struct):
     """The topics that could not be read when they were last tried, with the errors."""
     denial: str = ""
     """Why a broker currently refuses to deliver to one of its consumers."""
+    denied_outputs: dict[str, str] = {}
+    """The topics for its handlers' return values to which it may not send, with the errors."""
     resident: int = 0
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
@@ -168,6 +175,29 @@ class Reporter:
                 self._path.parent.mkdir(mode=0o700, parents=True)
             (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
             new.replace(self._path)
+
+    async def check_outputs(self, client: Client, topics: Sequence[str]) -> None:
+        """A check that fails for another reason keeps the last result. `probe` reports outages."""
+        denied = self.report.denied_outputs
+
+        async def check(topic: str) -> None:
+            with suppress(TrimqError):
+                try:
+                    await require_right_to_send(client, topic)
+                except Denied as error:
+                    if topic not in denied:
+                        log.warning("handlers will fail after they have run", extra={"error": error})
+                    denied[topic] = error.message
+                else:
+                    denied.pop(topic, None)
+
+        with anyio.move_on_after(PROBE_S):
+            await map_concurrently(check, topics, most=8)
+
+    async def probe_outputs(self, client: Client, topics: Sequence[str]) -> None:
+        for topic in cycle(topics):
+            await anyio.sleep(PROBE_EVERY_S)
+            await self.check_outputs(client, [topic])
 
     async def probe(self, client: Client, topics: Sequence[str]) -> None:
         """Check one topic per second in turn, or the same one again while it cannot be read."""
