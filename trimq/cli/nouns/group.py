@@ -438,6 +438,7 @@ def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: boo
         lines = [f"{group} has a lag of {plural(lag.messages, 'message')}, and {plural(dead, 'dead letter')}."]
         if connected := len({each.client_id for each in (await admin.group_members(group)).members}):
             lines.append(f"It has {plural(connected, 'connected member')}, which may recreate it.")
+            lines.append("It then has default settings, and may get finished messages again. Stop them first.")
         return lines
 
     if not yes:

@@ -125,14 +125,15 @@ async def redrive(
                 moved(1)
                 place = {"queue": str(done.receipt.queue), "offset": done.receipt.offset} if done.receipt else {}
                 error = {"error": done.error.message} if done.error else {}
-                results.append({"id": done.letter.id, "ok": done.ok, **place, **error})
+                renamed = {"new_id": done.receipt.id} if done.receipt and done.receipt.id != done.letter.id else {}
+                results.append({"id": done.letter.id, "ok": done.ok, **place, **renamed, **error})
                 if not as_json:
                     what = (
                         f"stored at {place['queue']}, offset {place['offset']}"
                         if place
                         else f"failed: {error['error']}"
                     )
-                    echo(f"{done.letter.id}: {what}")
+                    echo(f"{done.letter.id}: {what}" + (f", with the id {renamed['new_id']}" if renamed else ""))
             if not results:
                 await require_group(admin, group)
     if as_json:

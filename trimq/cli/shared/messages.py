@@ -61,7 +61,8 @@ def stamp(millis: int) -> str:
 async def existing(admin: Admin, id: str, topic: str) -> Received:
     found = await admin.message(id, topic)
     if found is None:
-        advice = "it may have expired" if topic else "for a unique id, pass its topic with -t"
+        elsewhere = "it may have expired, or not be due yet: see trimq message delayed"
+        advice = elsewhere if topic else "for a unique id, pass its topic with -t"
         raise NoRoute(f"message {id} not found", advice=advice)
     return found
 
