@@ -40,9 +40,11 @@ def topic(name: str, queues: int = 4) -> dict[str, object]:
 
 
 CHANGES: Mapping[int, Word] = {
-    Code.UPDATE_AND_CREATE_TOPIC: changing("topics", **topic("New")),
-    Code.UPDATE_AND_CREATE_TOPIC_LIST: changing("topics", body={"topicConfigList": [{"topicName": "New"}]}),
-    Code.DELETE_TOPIC_IN_BROKER: changing("topics", "offsets", "progress", topic="T"),
+    Code.UPDATE_AND_CREATE_TOPIC: changing("topics", "new_topics", **topic("New")),
+    Code.UPDATE_AND_CREATE_TOPIC_LIST: changing(
+        "topics", "new_topics", body={"topicConfigList": [{"topicName": "New"}]}
+    ),
+    Code.DELETE_TOPIC_IN_BROKER: changing("topics", "new_topics", "offsets", "progress", topic="T"),
     Code.PURGE_TOPIC: changing("progress", topic="T"),  # the trim marks; test_topic_retention checks the queues
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: changing("groups", body={"groupName": "g", "retryMaxTimes": 3}),
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: changing(

@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.metadata.new_topics import NEW_MS
 from broker.process import Replica
 from tests.broker.helpers.pop import committed, create, send
 from tests.broker.pop_user import Popped, PopUser
@@ -176,6 +177,9 @@ async def test_a_new_message_goes_to_exactly_one_held_pop(autojump_clock: MockCl
 async def test_a_group_that_begins_at_the_end_misses_nothing_from_then_on(autojump_clock: MockClock) -> None:
     async with popping(1) as (replica, consumer):
         await send(consumer, 3, queues=1)
+        for _ in range(NEW_MS // 60_000):  # the topic ages, and the connection stays in use
+            await trio.sleep(60)
+            await consumer.user.heartbeat("c", "other", {})
         young = PopUser(consumer.user, "young", "T")
         assert [each.body for each in await young.pop(init_mode=1)] == [b"0", b"1", b"2"], "a young queue, from 0"
         replica.store.queues.first_offset = lambda key: 1  # type: ignore[method-assign]  # as if retention had run

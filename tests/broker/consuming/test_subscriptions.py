@@ -57,7 +57,8 @@ async def test_a_purged_queue_is_young_only_while_its_topic_is_new(sim: Simulati
         await sim.leader("broker-a").kill()
         async with mq.pop("orders", group="early") as consumer:
             assert await bodies(consumer, 3) == ["kept"]
-        await trio.sleep(NEW_MS / 1000)
+        for node in sim.nodes:
+            node.clock.jump_ms += NEW_MS
         async with mq.pop("orders", group="late") as consumer:
             assert await bodies(consumer, 3) == []
 
