@@ -78,6 +78,16 @@ def test_a_restore_gives_no_finished_message_to_a_running_consumer(old, new, fre
                 assert "finished messages" not in run("restore", tmp_path, "-n", new).stderr
 
 
+def test_a_restore_notices_a_consumer_of_a_pattern(old, new, fresh, tmp_path):
+    topic, group = fresh("t"), fresh("g")
+    trio.run(fill, old, topic, group, 60)
+    run("backup", tmp_path, "-n", old, "-t", topic)
+    with blocking.connect(new) as mq:
+        mq.admin.create_topic(topic, queues=3)
+        with mq.subscribe(f"{topic}*", group=group):
+            assert "would get finished messages" in run("restore", tmp_path, "-n", new, status=1).stderr
+
+
 @pytest.mark.parametrize("tool", ["restore", "mirror"])
 def test_a_dead_letter_that_was_redriven_by_id_stays_marked(old, new, fresh, tmp_path, tool):
     topic, group = fresh("t"), fresh("g")

@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from fnmatch import fnmatchcase
 
 import trimq
+from trimq.admin.catalog import catalog_at
 from trimq.admin.consumers import connected
 from trimq.backup.archive import Manifest
 from trimq.backup.cluster import (
@@ -73,13 +75,20 @@ async def warn_if_read(mq: trimq.Client, exposed: Collection[GroupQueue]) -> Non
 async def _being_read(mq: trimq.Client, keys: Collection[GroupQueue]) -> list[GroupQueue]:
     """Return the keys whose group has a member that subscribes to the queue's topic, in any replica group."""
     brokers = await replica_groups_of(mq, LOGICAL_GROUP)
-    read: set[tuple[str, str]] = set()
+    read: dict[str, set[str]] = {}
 
     async def look_up(group: str) -> None:
         for broker in brokers:
             with suppress(Denied):
                 if found := await connected(mq.admin.session, group, broker):
-                    read.update((group, topic) for topic in found[0].subscriptionTable)
+                    read.setdefault(group, set()).update(found[0].subscriptionTable)
 
     await map_concurrently(look_up, sorted({group for group, _ in keys}), most=AT_ONCE)
-    return [(group, queue) for group, queue in keys if (group, queue.topic) in read]
+    for broker in brokers if read else ():  # heartbeats omit patterns
+        with suppress(Denied):
+            for entry in await catalog_at(mq.admin.session, broker) or ():
+                if entry.name in read and "*" in entry.topic:
+                    read[entry.name].add(entry.topic)
+    return [
+        (group, queue) for group, queue in keys if any(fnmatchcase(queue.topic, each) for each in read.get(group, ()))
+    ]
