@@ -26,3 +26,15 @@ def test_pausing_a_moved_group_in_the_old_cluster_does_not_pause_it_in_the_new_o
 
     scenario()
     assert ("not rewinding" in caplog.text) == (mode == "cluster")
+
+
+def test_a_mirror_warns_when_it_pauses_a_group(tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        new = await old.start_another(1)
+        for enabled in True, False:
+            await mq.admin.update_group("g", enabled=enabled)
+            await new.command("mirror", tmp_path / "state", "--from", "source:1", "--until-quiet", 1, source=old)
+            assert ("g is now paused" in caplog.text) != enabled
+
+    scenario()

@@ -326,6 +326,8 @@ class Mirror:
                     except BadRequest as error:
                         refused[group] = error.message
                     else:
+                        if copied.get(group, {}).get("consumeEnable") and not settings.get("consumeEnable", True):
+                            log.warning("consumer group %s is now paused at the destination too", group)
                         copied[group] = settings
         self._refused_settings = refused
 
