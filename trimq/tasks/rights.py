@@ -21,7 +21,8 @@ async def require_right_to_send(client: Client, topic: str) -> None:
         led = [each.name for each in (await client.admin.cluster()).groups if each.leader]
     try:
         if led:  # a recall needs the same right, and changes nothing without a valid handle
-            await session.request(led[0], RequestCode.RECALL_MESSAGE, {"topic": topic, "recallHandle": "none"})
+            group = client.instance.rng.choice(led)  # repeated checks must not depend on one group
+            await session.request(group, RequestCode.RECALL_MESSAGE, {"topic": topic, "recallHandle": "none"})
     except (BadRequest, BrokerError, Denied) as error:
         if error.reason == Reason.MISSING_RIGHT:
             raise
