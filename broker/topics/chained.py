@@ -258,7 +258,10 @@ class ChainedQueue(Queue):
         return 0
 
     def young(self) -> bool | None:
-        return self.chain[0].start == 0 and self._part(self.chain[0]).young()
+        return self._may_be_young() and self._part(self.chain[0]).young()
 
     async def is_young(self, group: str) -> bool:
-        return self.chain[0].start == 0 and await self._part(self.chain[0]).is_young(group)
+        return self._may_be_young() and await self._part(self.chain[0]).is_young(group)
+
+    def _may_be_young(self) -> bool:
+        return self.chain[0].start == 0 or self._is_in_new_topic()

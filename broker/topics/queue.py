@@ -193,6 +193,12 @@ class Queue(ABC):
     async def is_young(self, group: str) -> bool:
         """Like `young`, but do I/O if necessary. `group` is a consumer group without an offset in this queue."""
 
+    def _is_in_new_topic(self) -> bool:
+        context = self._context
+        now_ms = max(context.state.log_time, context.clock.wall_ms())
+        position = context.state.new_topics.position(self.topic.tid, now_ms)
+        return position is not None and context.replicator.visible() - position <= YOUNG_BYTES
+
 
 class LocalQueue(Queue):
     """A queue in this replica group's log."""
@@ -300,12 +306,6 @@ class LocalQueue(Queue):
                 return None
             position = words[0]
         return self._context.replicator.visible() - position <= YOUNG_BYTES
-
-    def _is_in_new_topic(self) -> bool:
-        context = self._context
-        now_ms = max(context.state.log_time, context.clock.wall_ms())
-        position = context.state.new_topics.position(self.topic.tid, now_ms)
-        return position is not None and context.replicator.visible() - position <= YOUNG_BYTES
 
     async def is_young(self, group: str) -> bool:
         while (young := self.young()) is None:

@@ -76,3 +76,15 @@ def test_an_atomic_send_follows_its_queue_away_from_a_full_replica_group():
             assert [receipt.offset for receipt in await producer.send_atomic([Message.of("pay", "new")])] == [1]
 
     scenario()
+
+
+@in_cluster()
+async def test_a_new_queue_stays_young_when_its_purged_first_item_is_dropped(cluster, mq):
+    await move(mq, "broker-a")
+    await mq.send("pay", "purged")
+    await move(mq, "broker-b")
+    await mq.admin.purge_topic("pay")
+    await mq.send("pay", "kept")
+    await trio.sleep(25)
+    async with mq.pop("pay", group="g") as jobs:
+        assert [job.text for job in await jobs.receive(wait=5)] == ["kept"]
