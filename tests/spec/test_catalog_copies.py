@@ -288,3 +288,13 @@ def test_a_drain_warns_of_a_change_that_stays_local(caplog):
 
     scenario()
     assert "broker-b disagrees with the other replica groups on consumer group billing" in caplog.text
+
+
+@in_cluster
+async def test_a_rotation_is_finished_elsewhere_although_the_first_replica_group_has_just_died(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET, rights=RIGHTS)
+    await mq.admin.rotate_secret("shop", "second-secret")
+    await a.kill()
+    with pytest.raises(ChangeFailed):
+        await mq.admin.finish_rotation("shop", force=True)
+    assert not await b.logs_in("shop", SECRET)

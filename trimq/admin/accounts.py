@@ -355,7 +355,9 @@ class AccountAdmin(AdminBase):
 
         targets = await self._selected(None, None)
         # An outage must not delay revoking a secret in the other replica groups.
-        newest = {await self._newest_secret(self.session.target(*target), name) for target in targets.items()}
+        seen = {group: await self._newest_secret(self.session.target(group, at), name) for group, at in targets.items()}
+        newest = set(seen.values())
+        targets = dict(sorted(targets.items(), key=lambda target: seen[target[0]] is None))
         return await self._in_turn(finish, targets, is_done=is_finished, stop_early=True)
 
     async def _update(self, user: UserInfo, target: str) -> None:
