@@ -69,7 +69,7 @@ from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
-from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
+from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, group_of_retry, is_derived
 from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
@@ -380,11 +380,17 @@ class Mirror:
         await copy_request_modes(self._source, self._target, self._pairs, topics)
         if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
             self._left_out.add(LITE_POSITIONS)
+        await self._copy_redrives(catalog, tracks)
+        await self._release(catalog, tracks)
+        return True
+
+    async def _copy_redrives(self, catalog: SavedCatalog, tracks: Mapping[trimq.Queue, MirroredQueue]) -> None:
         for marks in catalog.redriven:
             if track := tracks.get(marks.place):
                 await put_marks(self._target, self._destination.queue(marks.place), marks.offsets, track.place)
-        await self._release(catalog, tracks)
-        return True
+        for topic in sorted({queue.topic for queue, track in tracks.items() if track.foreign is not None}):
+            if topic.startswith(DLQ_PREFIX):
+                log.warning("%s has dead letters of both clusters, so redriven ones may count as open there", topic)
 
     async def _release(self, catalog: SavedCatalog, tracks: Mapping[trimq.Queue, MirroredQueue]) -> None:
         """Give the destination its savepoints, its schedules and its topics' final settings, each only once."""
@@ -488,6 +494,11 @@ class Mirror:
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
                 if await has_members(self._target, group, self._pairs[name]):
+                    if group not in self._tracks.moved and group not in self._tracks.committed:
+                        log.warning(
+                            "consumer group %s already runs at the destination, and may get finished messages again",
+                            group,
+                        )
                     self._tracks.moved.add(group)
                     continue
                 for topic, queues in topics.items():

@@ -329,10 +329,10 @@ async def restore(
         )
         done = await map_concurrently(work, queues, most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
+        await warn_if_read(mq, offsets, {each.queue: each.before for each in done})
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
         for span, each in zip(queues, done, strict=True):
             await put_marks(mq, each.queue, marks.get(span.place, ()), each.moved_to.__getitem__)
-        await warn_if_read(mq, [key for each in done for key, offset in each.offsets.items() if each.before < offset])
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
         for queue, records in _delayed(folder, wanted, destination):
             new = []

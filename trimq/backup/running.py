@@ -22,9 +22,10 @@ from trimq.backup.cluster import (
     spans,
 )
 from trimq.backup.destination import Destination
+from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, Denied
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX
 
 __all__ = ["require_stopped", "require_unread", "warn_if_read"]
 
@@ -66,9 +67,16 @@ async def require_unread(
             )
 
 
-async def warn_if_read(mq: trimq.Client, exposed: Collection[GroupQueue]) -> None:
-    """Warn of consumers that appeared during the restore. One that waits for its topic is connected to no broker."""
-    for group in sorted({group for group, _ in await _being_read(mq, exposed)}):
+async def warn_if_read(mq: trimq.Client, offsets: Mapping[GroupQueue, int], before: Mapping[trimq.Queue, int]) -> None:
+    """Warn of consumers that `require_unread` has missed, given the offsets to set and the queues' earlier ends.
+
+    One that waited for its topic was connected to no broker. An interrupted restore has left messages without offsets.
+    """
+    api, exposed = BrokerApi(mq.instance), set[str]()
+    for group, queue in await _being_read(mq, [key for key, offset in offsets.items() if offset]):
+        if min(before[queue], await api.committed(group, queue) or 0) < offsets[group, queue]:
+            exposed.add(group)
+    for group in sorted(exposed):
         log.warning("consumer group %s ran during the restore, and may get finished messages again", group)
 
 
@@ -89,6 +97,8 @@ async def _being_read(mq: trimq.Client, keys: Collection[GroupQueue]) -> list[Gr
             for entry in await catalog_at(mq.admin.session, broker) or ():
                 if entry.name in read and "*" in entry.topic:
                     read[entry.name].add(entry.topic)
-    return [
-        (group, queue) for group, queue in keys if any(fnmatchcase(queue.topic, each) for each in read.get(group, ()))
-    ]
+
+    def reads(group: str, topic: str) -> bool:
+        return topic.startswith(RETRY_PREFIX) or any(fnmatchcase(topic, each) for each in read[group])
+
+    return [(group, queue) for group, queue in keys if group in read and reads(group, queue.topic)]
