@@ -141,6 +141,7 @@ class Mirror:
         self._merged: set[tuple[str, str, str]] = set()
         """The keys of the catalog entries that were sent to the destination."""
         self._refused_settings: dict[str, str] = {}
+        self._early: set[tuple[str, str]] = set()
         self._left_out = {ACCOUNTS}
         self._tracks = Tracks()
         self._queues: list[QueueSpan] = []
@@ -493,20 +494,17 @@ class Mirror:
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
-                if await has_members(self._target, group, self._pairs[name]):
-                    if group not in self._tracks.moved and group not in self._tracks.committed:
-                        log.warning(
-                            "consumer group %s already runs at the destination, and may get finished messages again",
-                            group,
-                        )
+                if is_running := await has_members(self._target, group, self._pairs[name]):
                     self._tracks.moved.add(group)
-                    continue
                 for topic, queues in topics.items():
                     for number, offset in queues.items():
                         track = self._tracks.queues.get(str(trimq.Queue(topic, name, number)))
                         if track is not None:
                             place = self._destination.queue(trimq.Queue(topic, name, number))
-                            offsets[group, place] = track.place(offset)
+                            if not is_running:
+                                offsets[group, place] = track.place(offset)
+                            elif track.place(offset) and str(place) not in self._tracks.committed.get(group, ()):
+                                self._warn_of_early(group, topic)
         moved, committed = self._tracks.moved, self._tracks.committed
         offsets = {
             (group, place): offset
@@ -519,6 +517,15 @@ class Mirror:
                 committed.setdefault(group, {})[str(place)] = offset
         self._ahead = {group for group, _ in ahead} - moved
         self._groups = (self._groups | {group for group, _ in offsets}) - self._ahead
+
+    def _warn_of_early(self, group: str, topic: str) -> None:
+        if (group, topic) not in self._early:
+            self._early.add((group, topic))
+            log.warning(
+                "group %s runs at the destination without its offsets in %s, and may get finished messages again",
+                group,
+                topic,
+            )
 
     def _may_rewind(self, key: GroupQueue, current: int) -> bool:
         """Allow rewinding an offset that this mirror committed. One that a consumer committed requires `rewind`."""
