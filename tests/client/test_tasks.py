@@ -626,6 +626,20 @@ async def test_a_worker_that_may_not_send_its_output_reports_that(cluster, mq):
         nursery.cancel_scope.cancel()
 
 
+@in_cluster(Setup(accounts=True, nodes=3), groups=1)
+async def test_an_outage_does_not_clear_a_denied_output(cluster, mq):
+    await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"]))
+    reporter, leader = Reporter(Path(), max_jobs=None, max_bytes=None), cluster.sim.leader("broker-a")
+    async with cluster.connect("reader") as own:
+        await reporter.check_outputs(own, ["t"])
+        for node in [node for node in cluster.sim.nodes if node is not leader]:
+            await node.kill()
+        for _ in range(8):
+            await trio.sleep(1)
+            await reporter.check_outputs(own, ["t"])
+            assert list(reporter.report.denied_outputs) == ["t"]
+
+
 @in_cluster()
 async def test_keys_that_need_the_brokers_own_account_say_so(cluster, mq):
     await mq.admin.create_account("root", secret=SECRET, admin=True)

@@ -6,8 +6,8 @@ import anyio
 
 from trimq.admin.session import in_parallel
 from trimq.client.client import Client
-from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
-from trimq.wire.codes import RequestCode
+from trimq.errors import Denied, NoRoute, TrimqError
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
 
 __all__ = ["require_right_to_send"]
@@ -16,29 +16,32 @@ OTHERS_S = 0.5
 """How long the other replica groups have to respond after the first."""
 
 
-async def require_right_to_send(client: Client, topic: str) -> None:
-    """Raise `Denied` if any replica group denies sends to a topic, which need not exist. Raises `TrimqError`."""
+async def require_right_to_send(client: Client, topic: str) -> bool:
+    """Raise `Denied` if any replica group denies sends to a topic, which need not exist.
+
+    Return False if none could tell. Raises `TrimqError` if no name server responds.
+    """
     session = client.admin.session
     if not session.logged_in:
-        return
+        return True
     try:
         led = [each.name for each in (await client.instance.routes.route(topic)).groups if each.leader]
     except NoRoute:
         led = [each.name for each in (await client.admin.cluster()).groups if each.leader]
-    errors: list[TrimqError] = []
+    ext = {"topic": topic, "recallHandle": "none"}
+    allowing: list[str] = []
 
     async def ask(group: str) -> None:
         try:  # a recall needs the same right, and changes nothing without a valid handle
-            await session.request(group, RequestCode.RECALL_MESSAGE, {"topic": topic, "recallHandle": "none"})
-        except (BadRequest, BrokerError, Denied) as error:
-            if error.reason == Reason.MISSING_RIGHT:
+            await session.request(group, RequestCode.RECALL_MESSAGE, ext, ok=(ResponseCode.ILLEGAL_OPERATION,))
+        except Denied as error:  # any other denial means that recalls are disabled
+            if error.reason in (Reason.MISSING_RIGHT, Reason.LOGIN_FAILED):
                 raise
-        except TrimqError as error:
-            errors.append(error)
+        except TrimqError:
             return
+        allowing.append(group)
         waiting.deadline = min(waiting.deadline, anyio.current_time() + OTHERS_S)
 
     with anyio.CancelScope() as waiting:
         await in_parallel(led, ask)
-    if errors and len(errors) == len(led):
-        raise errors[0]
+    return bool(allowing)

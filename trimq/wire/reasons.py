@@ -78,6 +78,7 @@ FRAGMENTS: Final = (
     (Reason.AWAITING_ACCOUNTS, ResponseCode.SERVICE_NOT_AVAILABLE, "no accounts yet"),
     (Reason.HOST_NOT_ALLOWED, ResponseCode.NO_PERMISSION, "adminAllowFrom"),
     (Reason.MISSING_RIGHT, ResponseCode.NO_PERMISSION, "trimq account grant"),
+    (Reason.MISSING_RIGHT, ResponseCode.NO_PERMISSION, "has no permission to access"),
     (Reason.NOT_READABLE, ResponseCode.NO_PERMISSION, "is not readable (perm"),
     (Reason.WRITE_ONLY, ResponseCode.NO_PERMISSION, "is write-only"),
     (Reason.READ_ONLY, ResponseCode.NO_PERMISSION, "is read-only"),

@@ -183,13 +183,12 @@ class Reporter:
         async def check(topic: str) -> None:
             with suppress(TrimqError):
                 try:
-                    await require_right_to_send(client, topic)
+                    if await require_right_to_send(client, topic):
+                        denied.pop(topic, None)
                 except Denied as error:
                     if topic not in denied:
                         log.warning("handlers will fail after they have run", extra={"error": error})
                     denied[topic] = error.message
-                else:
-                    denied.pop(topic, None)
 
         with anyio.move_on_after(PROBE_S):
             await map_concurrently(check, topics, most=8)
