@@ -53,3 +53,20 @@ def test_a_consumer_that_runs_before_its_offsets_arrive_is_reported(tool, tmp_pa
 
     scenario()
     assert "may get finished messages again" in caplog.text
+
+
+def test_a_mirror_reports_a_consumer_whose_copied_offsets_are_outdated(tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        new = await old.start_another(1)
+        mirror = "mirror", tmp_path / "state", "--from", "source:1", "--until-quiet", 1
+        await finish_after_a_retry(mq)
+        assert (await new.command(*mirror, source=old)).ok
+        async with new.connect() as there, there.pop("t", group="g"):
+            assert (await new.command(*mirror, source=old)).ok
+            assert "may get finished messages again" not in caplog.text
+            await finish_after_a_retry(mq)
+            assert (await new.command(*mirror, source=old)).ok
+
+    scenario()
+    assert "may get finished messages again" in caplog.text

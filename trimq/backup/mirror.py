@@ -503,7 +503,7 @@ class Mirror:
                             place = self._destination.queue(trimq.Queue(topic, name, number))
                             if not is_running:
                                 offsets[group, place] = track.place(offset)
-                            elif track.place(offset) and str(place) not in self._tracks.committed.get(group, ()):
+                            elif track.place(offset) > self._tracks.committed.get(group, {}).get(str(place), 0):
                                 self._warn_of_early(group, topic)
         moved, committed = self._tracks.moved, self._tracks.committed
         offsets = {
