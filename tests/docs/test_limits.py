@@ -94,8 +94,8 @@ EXPECTED: dict[str, Sequence[str]] = {
         body(Code.UPDATE_AND_CREATE_TOPIC_LIST),
         body(Code.AUTH_CREATE_ACL),
     ),
-    "consumer group, account, subscription check, queue move, topic registration, holds, redrive marks, catalog query, "
-    "handover of keys": tuple(
+    "consumer group, account, subscription check, queue move or recovery, topic registration, holds, redrive marks, "
+    "catalog query, handover of keys": tuple(
         map(body, (Code.AUTH_CREATE_USER, Code.HOLD_QUEUES, Code.MARK_REDRIVEN, Code.GET_CATALOG))
     ),
     "catalog merge, restored savepoint": (body(Code.MERGE_CATALOG), body(Code.RESTORE_CUT)),
