@@ -25,7 +25,7 @@ from trimq.backup.destination import Destination
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, Denied
-from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
+from trimq.message.names import LOGICAL_GROUP, pop_retry_owners, retry_topic
 
 __all__ = ["require_stopped", "require_unread", "warn_if_read"]
 
@@ -99,7 +99,7 @@ async def _being_read(mq: trimq.Client, keys: Collection[GroupQueue]) -> list[Gr
                     read[entry.name].add(entry.topic)
 
     def reads(group: str, topic: str) -> bool:
-        origin = topic.removeprefix(f"{retry_topic(group)}+")
-        return origin.startswith(RETRY_PREFIX) or any(fnmatchcase(origin, each) for each in read[group])
+        origin = dict(pop_retry_owners(topic, [group])).get(group, topic)
+        return topic == retry_topic(group) or any(fnmatchcase(origin, each) for each in read[group])
 
     return [(group, queue) for group, queue in keys if group in read and reads(group, queue.topic)]
