@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import anyio
 
-from trimq.admin.session import in_parallel
 from trimq.client.client import Client
+from trimq.client.timing import map_concurrently
 from trimq.errors import Denied, NoRoute, TrimqError
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
@@ -43,5 +43,5 @@ async def require_right_to_send(client: Client, topic: str) -> bool:
         waiting.deadline = min(waiting.deadline, anyio.current_time() + OTHERS_S)
 
     with anyio.CancelScope() as waiting:
-        await in_parallel(led, ask)
+        await map_concurrently(ask, led, most=16)
     return bool(allowing)
