@@ -63,31 +63,6 @@ def test_a_restore_refuses_to_rewind_running_consumers(old: str, new: str, fresh
         assert f"{group} has running consumers" in run("restore", tmp_path, "-n", new, "--rewind", status=1).stderr
 
 
-@pytest.mark.parametrize("mode", ["subscribe", "pop"])
-def test_a_restore_gives_no_finished_message_to_a_running_consumer(old, new, fresh, tmp_path, mode):
-    topic, other, group = fresh("t"), fresh("other"), fresh("g")
-    trio.run(fill, old, topic, group, 60)
-    run("backup", tmp_path, "-n", old, "-t", topic)
-    with blocking.connect(new) as mq:
-        for name in topic, other:
-            mq.admin.create_topic(name, queues=3)
-        with getattr(mq, mode)(topic, group=group):
-            assert "would get finished messages" in run("restore", tmp_path, "-n", new, status=1).stderr
-        for name in other, topic:  # it reads another topic, and then nothing is left to copy
-            with getattr(mq, mode)(name, group=group):
-                assert "finished messages" not in run("restore", tmp_path, "-n", new).stderr
-
-
-def test_a_restore_notices_a_consumer_of_a_pattern(old, new, fresh, tmp_path):
-    topic, group = fresh("t"), fresh("g")
-    trio.run(fill, old, topic, group, 60)
-    run("backup", tmp_path, "-n", old, "-t", topic)
-    with blocking.connect(new) as mq:
-        mq.admin.create_topic(topic, queues=3)
-        with mq.subscribe(f"{topic}*", group=group):
-            assert "would get finished messages" in run("restore", tmp_path, "-n", new, status=1).stderr
-
-
 @pytest.mark.parametrize("tool", ["restore", "mirror"])
 def test_a_dead_letter_that_was_redriven_by_id_stays_marked(old, new, fresh, tmp_path, tool):
     topic, group = fresh("t"), fresh("g")

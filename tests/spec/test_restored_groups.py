@@ -18,19 +18,80 @@ async def finish_after_a_retry(mq):
     await trio.sleep(2)
 
 
-def test_a_restore_gives_no_finished_retry_to_a_running_pop_consumer(tmp_path):
+async def backed_up(old, mq, folder, *, purged=False):
+    """Back up a finished job and an open one, and return a new cluster that has the empty topic."""
+    await finish_after_a_retry(mq)
+    if purged:  # only the finished retry remains
+        await mq.admin.purge_topic("t")
+    await mq.send("t", "open")
+    assert (await old.command("backup", folder)).ok
+    new = await old.start_another(1)
+    async with new.connect() as there:
+        for topic in "t", "other":
+            await there.admin.create_topic(topic, queues=2)
+    return new
+
+
+async def received(consumer, seconds):
+    texts = []
+
+    async def handle(message):
+        texts.append(message.text)
+
+    with trio.move_on_after(seconds):
+        await consumer.run(handle)
+    return texts
+
+
+@pytest.mark.parametrize(
+    ("mode", "topic", "purged"),
+    [("subscribe", "t", False), ("subscribe", "t*", False), ("pop", "t", False), ("pop", "t", True)],
+)
+def test_a_restore_waits_for_a_consumer_that_would_get_finished_messages(mode, topic, purged, tmp_path, caplog):
     @in_cluster(groups=1)
     async def scenario(old, mq):
-        await finish_after_a_retry(mq)
-        await mq.admin.purge_topic("t")
-        assert (await old.command("backup", tmp_path)).ok
-        new = await old.start_another(1)
-        async with new.connect() as there:
-            await there.admin.create_topic("t", queues=2)
-            async with there.pop("t", group="g"):
-                assert "would get finished messages" in (await new.command("restore", tmp_path)).errors
+        new = await backed_up(old, mq, tmp_path, purged=purged)
+
+        async def restore():
+            with trio.fail_after(20):
+                assert (await new.command("restore", tmp_path)).ok
+
+        async with trio.open_nursery() as nursery, new.connect() as there:
+            async with getattr(there, mode)(topic, group="g") as consumer:
+                nursery.start_soon(restore)
+                assert await received(consumer, 10) == []
+            assert "consumers of g would get finished messages" in caplog.text
+        async with new.connect() as there, getattr(there, mode)(topic, group="g") as consumer:
+            assert await received(consumer, 10) == ["open"]
 
     scenario()
+    assert "ran during the restore" not in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+def test_a_restore_completes_beside_a_consumer_that_stays(mode, tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        new = await backed_up(old, mq, tmp_path)
+        async with new.connect() as there, getattr(there, mode)("t", group="g") as consumer:
+            assert (await new.command("restore", tmp_path)).ok
+            assert "open" in await received(consumer, 10)
+
+    scenario()
+    assert "g ran during the restore" in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+def test_a_restore_ignores_a_consumer_that_gets_no_finished_message(mode, tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        new = await backed_up(old, mq, tmp_path)
+        for topic in "other", "t":  # it reads another topic, and then nothing is left to copy
+            async with new.connect() as there, getattr(there, mode)(topic, group="g"):
+                assert (await new.command("restore", tmp_path)).ok
+
+    scenario()
+    assert "finished messages" not in caplog.text
 
 
 @pytest.mark.parametrize("tool", ["restore", "mirror"])

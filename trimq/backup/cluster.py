@@ -8,7 +8,7 @@ own replica groups.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -53,6 +53,7 @@ __all__ = [
     "copy_topic_changes",
     "define",
     "describe",
+    "group_offsets",
     "has_members",
     "queue_count",
     "replica_groups",
@@ -108,6 +109,15 @@ class QueueSpan(msgspec.Struct, frozen=True, order=True):
     @property
     def place(self) -> trimq.Queue:
         return trimq.Queue(self.topic, self.broker, self.queue)
+
+
+def group_offsets(brokers: Mapping[str, BrokerLayout]) -> Iterator[tuple[str, trimq.Queue, int]]:
+    """Yield each consumer group's offset in each queue."""
+    for name, broker in brokers.items():
+        for group, topics in broker.offsets.items():
+            for topic, offsets in topics.items():
+                for number, offset in offsets.items():
+                    yield group, trimq.Queue(topic, name, number), offset
 
 
 async def replica_groups(mq: trimq.Client, topics: Collection[str] = ()) -> Sequence[ClusterGroup]:

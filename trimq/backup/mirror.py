@@ -51,6 +51,7 @@ from trimq.backup.cluster import (
     copy_topic_changes,
     define,
     describe,
+    group_offsets,
     has_members,
     replica_groups,
     replica_groups_of,
@@ -491,26 +492,24 @@ class Mirror:
 
         Once a group has had members there, only new progress at the source is passed on, and it never moves back.
         """
-        offsets: dict[tuple[str, trimq.Queue], int] = {}
-        for name, broker in brokers.items():
-            for group, topics in broker.offsets.items():
-                if is_running := await has_members(self._target, group, self._pairs[name]):
-                    self._tracks.moved.add(group)
-                for topic, queues in topics.items():
-                    for number, offset in queues.items():
-                        track = self._tracks.queues.get(str(trimq.Queue(topic, name, number)))
-                        if track is not None:
-                            place = self._destination.queue(trimq.Queue(topic, name, number))
-                            if not is_running:
-                                offsets[group, place] = track.place(offset)
-                            elif track.place(offset) > self._tracks.committed.get(group, {}).get(str(place), 0):
-                                self._warn_of_early(group, topic)
         moved, committed = self._tracks.moved, self._tracks.committed
-        offsets = {
-            (group, place): offset
-            for (group, place), offset in offsets.items()
-            if group not in moved or offset > committed.get(group, {}).get(str(place), 0)
-        }
+        running: set[tuple[str, str]] = set()
+        for name, broker in brokers.items():
+            for group in broker.offsets:
+                if await has_members(self._target, group, self._pairs[name]):
+                    running.add((group, name))
+                    moved.add(group)
+        offsets: dict[GroupQueue, int] = {}
+        for group, queue, original in group_offsets(brokers):
+            if (track := self._tracks.queues.get(str(queue))) is None:
+                continue
+            place, offset = self._destination.queue(queue), track.place(original)
+            if group in moved and offset <= committed.get(group, {}).get(str(place), 0):
+                continue
+            if (group, queue.group) in running:
+                self._warn_of_early(group, queue.topic)
+            else:
+                offsets[group, place] = offset
         ahead = await set_offsets(self._target, offsets, self._may_rewind)
         for (group, place), offset in offsets.items():
             if group in moved or (group, place) not in ahead:

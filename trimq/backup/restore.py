@@ -54,7 +54,7 @@ from trimq.backup.cluster import (
 )
 from trimq.backup.destination import Destination, pair
 from trimq.backup.identity import unique_id
-from trimq.backup.running import require_stopped, require_unread, warn_if_read
+from trimq.backup.running import require_stopped, wait_until_unread, warn_if_read
 from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
@@ -313,7 +313,7 @@ async def restore(
         await require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
-    await require_unread(mq, manifest, queues, destination)
+    await wait_until_unread(mq, manifest, queues, destination)
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )

@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 
+import anyio
+
 import trimq
 from trimq.admin.catalog import catalog_at
 from trimq.admin.consumers import connected
@@ -17,6 +19,7 @@ from trimq.backup.cluster import (
     GroupQueue,
     QueueSpan,
     describe,
+    group_offsets,
     has_members,
     replica_groups_of,
     spans,
@@ -27,9 +30,12 @@ from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, Denied
 from trimq.message.names import LOGICAL_GROUP, pop_retry_owners, retry_topic
 
-__all__ = ["require_stopped", "require_unread", "warn_if_read"]
+__all__ = ["require_stopped", "wait_until_unread", "warn_if_read"]
 
 log = logging.getLogger(__name__)
+
+GRACE_S = 30
+"""The time that an operator has to stop such consumers, or the restore."""
 
 
 async def require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
@@ -42,35 +48,40 @@ async def require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout],
                 )
 
 
-async def require_unread(
+async def wait_until_unread(
     mq: trimq.Client, manifest: Manifest, queues: Sequence[QueueSpan], destination: Destination
 ) -> None:
-    """Raise `BadRequest` if a running consumer would get copies of messages that its group has finished."""
+    """Warn of running consumers that would get copies of finished messages, and wait up to `GRACE_S` for them to stop.
+
+    They are no error, because idempotent consumers may stay.
+    """
     saved = {span.place: span for span in queues}
     finished: dict[GroupQueue, int] = {}
-    for name, broker in manifest.brokers.items():
-        for group, read in broker.offsets.items():
-            for topic, offsets in read.items():
-                for number, offset in offsets.items():
-                    if span := saved.get(trimq.Queue(topic, name, number)):
-                        stored = span.count - manifest.expired.get(str(span.place), 0)
-                        finished[group, destination.queue(span.place)] = min(offset - span.first, stored)
+    for group, queue, offset in group_offsets(manifest.brokers):
+        if span := saved.get(queue):
+            stored = span.count - manifest.expired.get(str(queue), 0)
+            finished[group, destination.queue(queue)] = min(offset - span.first, stored)
     running = await _being_read(mq, [key for key, count in finished.items() if count > 0])
     if not running:
         return
     ends = {each.place: each.end for each in await spans(mq, await describe(mq, {queue.topic for _, queue in running}))}
-    for group, queue in running:
-        if ends.get(queue, 0) < finished[group, queue]:
-            raise BadRequest(
-                f"consumer group {group} has running consumers, which would get finished messages of {queue.topic}",
-                advice="stop them until the restore is done",
-            )
+    exposed = [(group, queue) for group, queue in running if ends.get(queue, 0) < finished[group, queue]]
+    if not exposed:
+        return
+    log.warning(
+        "the running consumers of %s would get finished messages again: stop them or this command within %d s",
+        ", ".join(sorted({group for group, _ in exposed})),
+        GRACE_S,
+    )
+    with anyio.move_on_after(GRACE_S):
+        while await _being_read(mq, exposed):  # noqa: ASYNC110 - it polls the brokers
+            await anyio.sleep(1)
 
 
 async def warn_if_read(mq: trimq.Client, offsets: Mapping[GroupQueue, int], before: Mapping[trimq.Queue, int]) -> None:
-    """Warn of consumers that `require_unread` has missed, given the offsets to set and the queues' earlier ends.
+    """Warn of consumers that are running before their offsets are set, given these and the queues' earlier ends.
 
-    One that waited for its topic was connected to no broker. An interrupted restore has left messages without offsets.
+    `wait_until_unread` sees neither one that waited for its topic, nor the messages of an interrupted restore.
     """
     api, exposed = BrokerApi(mq.instance), set[str]()
     for group, queue in await _being_read(mq, [key for key, offset in offsets.items() if offset]):
