@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
-from trimq import Received, Retry, RetryPolicy
+from trimq import DeadLetter, Received, Retry, RetryPolicy, Suspend
 from trimq.app import App
 from trimq.errors import RequestFailed
 
@@ -108,3 +108,33 @@ def test_a_wrong_option_is_named():
         App().on("t", group="g", orderd=True)
     with pytest.raises(TypeError, match="'invisible' only with pop=True"):
         App().on("t", group="g", invisible=5)
+
+
+@pytest.mark.parametrize("where", ["subscribe", "pop", "handler", "middleware"])
+def test_a_returned_outcome_counts_as_raised(where):
+    outcomes = [Suspend, Retry(after=timedelta(seconds=1)), DeadLetter("refused")]
+
+    async def handle(message: Received) -> object:
+        return outcomes.pop(0)
+
+    async def intercept(message, call_next):
+        return outcomes.pop(0)
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        app = App(cluster.connect)
+        app.on("t", group="g")(handle)
+        if where == "middleware":
+            app.middleware(intercept)
+        if where in ("handler", "middleware"):
+            async with app.open():
+                await mq.send("t", "x")
+                await trio.sleep(20)
+        else:
+            async with getattr(mq, where)("t", group="g") as consumer:
+                await mq.send("t", "x")
+                with trio.move_on_after(20):
+                    await consumer.run(handle)
+        assert await reasons(mq) == ["refused"]
+
+    scenario()

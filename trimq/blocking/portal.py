@@ -26,6 +26,7 @@ from anyio.from_thread import BlockingPortal
 
 from trimq.client.callbacks import refuse_generator
 from trimq.client.mistakes import Block
+from trimq.client.model import raise_if_outcome
 from trimq.errors import BadRequest
 
 __all__ = ["Portal", "call_plain", "open_portal", "require_plain"]
@@ -138,6 +139,7 @@ def call_plain(handler: Callable[[T], object], message: T) -> None:
         raise TypeError(
             "the handler returned a coroutine, which would never be awaited: write `def`, or use trimq.connect"
         )
+    raise_if_outcome(result)
 
 
 @contextmanager

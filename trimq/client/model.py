@@ -67,6 +67,7 @@ __all__ = [
     "Timed",
     "draft_class",
     "quick_init",
+    "raise_if_outcome",
 ]
 
 log = library_log(__name__)
@@ -415,6 +416,21 @@ class InvalidBody(DeadLetter, ValueError):
 
     A retry cannot help, so the message becomes a dead letter if the handler does not catch this.
     """
+
+
+_OUTCOMES = Retry, Suspend, DeadLetter
+
+
+def raise_if_outcome(result: object) -> object:
+    """Return a handler's result, but raise it if it is a `Retry`, `Suspend` or `DeadLetter`, or such a class.
+
+    Otherwise `return Retry()` would acknowledge the message.
+    """
+    if isinstance(result, _OUTCOMES):
+        raise result
+    if isinstance(result, type) and issubclass(result, _OUTCOMES):
+        raise result
+    return result
 
 
 class MessageOwner(Protocol):

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 import anyio.lowlevel
 
 from trimq.client.callbacks import as_async, is_async
-from trimq.client.model import Received
+from trimq.client.model import Received, raise_if_outcome
 
 __all__ = ["Calls", "as_handler", "call_checked", "is_in_handler", "noted", "noting", "recording", "require_awaited"]
 
@@ -122,10 +122,12 @@ async def call_checked(call: Callable[[], Awaitable[object]], message: Received)
 
 
 def as_handler(function: Callable[[Received], object], concurrency: int) -> Callable[[Received], Awaitable[object]]:
-    """Wrap a message handler as `as_async` does, and check the calls of a plain one."""
+    """Wrap a message handler as `as_async` does. Check its result, and the calls of a plain one."""
     call: Callable[[Received], Awaitable[object]] = as_async(function, concurrency)
+    is_plain = not is_async(function)
 
     async def checked(message: Received) -> object:
-        return await call_checked(partial(call, message), message)
+        running = call_checked(partial(call, message), message) if is_plain else call(message)
+        return raise_if_outcome(await running)
 
-    return call if is_async(function) else checked
+    return checked

@@ -33,7 +33,7 @@ import sniffio
 import trio
 
 from trimq.client.client import Client
-from trimq.client.model import DeadLetter, Message, Received, Retry, Start, Suspend, Tag
+from trimq.client.model import DeadLetter, Message, Received, Retry, Start, Suspend, Tag, raise_if_outcome
 
 if TYPE_CHECKING:
     from trimq.sim.net import SimNetwork
@@ -171,8 +171,7 @@ class DeliveryRun:
     async def _call(self, message: Received, steps: float, die: Callable[[], None]) -> None:
         async def work() -> None:
             result = self._handler(message)
-            if inspect.isawaitable(result):
-                await result
+            raise_if_outcome(await result if inspect.isawaitable(result) else result)
 
         if self._runner is None:
             await _interrupted(work(), steps, die)

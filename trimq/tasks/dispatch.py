@@ -17,7 +17,7 @@ import sniffio
 from trimq.client.callbacks import call_in_thread
 from trimq.client.handlers import CLOSE_GRACE_S
 from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import Filter, Received
+from trimq.client.model import Filter, Received, raise_if_outcome
 from trimq.client.request_reply import refuse_late_retry
 from trimq.client.unawaited import Calls, call_checked, noting, recording, require_awaited
 from trimq.message.names import DLQ_PREFIX
@@ -93,9 +93,9 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
         arguments, named = readers[topic].read(message, supply)
         if not is_async[topic]:
             call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
-            return await call_checked(partial(_let_finish, call), message)
+            return raise_if_outcome(await call_checked(partial(_let_finish, call), message))
         result = await cast("Awaitable[object]", function(*arguments, **named))
-        return await result if inspect.iscoroutine(result) else result
+        return raise_if_outcome(await result if inspect.iscoroutine(result) else result)
 
     chain: CallNext = call_handler
     for middleware in reversed(host.middleware):
@@ -183,7 +183,7 @@ async def _call_middleware(middleware: Middleware, call_next: CallNext, message:
     calls: Calls = []
     result = await middleware(message, recording(call_next, calls))
     await require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
-    return result
+    return raise_if_outcome(result)
 
 
 async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received) -> object:
