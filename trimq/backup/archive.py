@@ -209,6 +209,8 @@ def queue_file(folder: Path, span: QueueSpan) -> Path:
     parts = [quote(part, safe="%|") for part in (span.broker, span.topic)]
     if set(parts) & {"", ".", ".."}:
         raise BadRequest(f"invalid topic or broker name: {span.topic!r} at {span.broker!r}")
+    if len(parts[1]) > 255:  # too long for a file name, which only the quoted + of a pop retry topic can cause
+        parts[1] = quote(span.topic, safe="%|+")
     return folder.joinpath("messages", *parts, f"{span.queue}.trimq")
 
 

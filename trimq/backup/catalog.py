@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
+from datetime import datetime
 
 import msgspec
 
@@ -28,6 +29,7 @@ from trimq.admin.redriven import redrive_marks
 from trimq.admin.replica_groups import is_trimq, is_unsupported
 from trimq.admin.session import if_supported
 from trimq.backup.cluster import AT_ONCE, BrokerLayout, replica_groups_of
+from trimq.client.model import to_ms
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError, Denied
 from trimq.message import properties
@@ -72,6 +74,8 @@ class SavedSchedule(msgspec.Struct, frozen=True, kw_only=True):
     properties: str
     flag: int
     body: bytes
+    due: datetime | None = None
+    """Its next occurrence when it was read."""
 
 
 class SavepointRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -179,7 +183,7 @@ async def _read_schedules(
     async def read(schedule: Schedule) -> list[SavedSchedule]:
         found = await get_schedule(mq.admin.session, schedule)
         broker = LOGICAL_GROUP if schedule.topic in logical else group
-        return [SavedSchedule(broker=broker, **asdict(found))] if found else []
+        return [SavedSchedule(broker=broker, due=schedule.due, **asdict(found))] if found else []
 
     listed = [each for each in await if_supported(schedules_at(mq.admin.session, group)) or () if each.topic in topics]
     found = await if_supported(map_concurrently(read, listed, most=AT_ONCE))
@@ -265,6 +269,11 @@ async def put_schedules(
             if not await _put(put_schedule(mq.admin.session, group, stored)):
                 left_out.add(SCHEDULES)
                 continue
+            if each.due is not None and to_ms(each.due) <= mq.instance.clock.wall_ms():
+                log.warning(
+                    "schedule %s of %s skips its occurrences from %s until now, which the source may have sent",
+                    *(each.name, each.topic, each.due.isoformat(timespec="seconds")),
+                )
         count += 1
     return count
 

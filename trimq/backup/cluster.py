@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -23,8 +24,9 @@ from trimq.admin.session import Session, if_supported
 from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadRequest, NoRoute, group_is_down
+from trimq.errors import BadRequest, Denied, NoRoute, group_is_down
 from trimq.message.names import (
+    GIVEN_UP_TOPIC,
     LOGICAL_GROUP,
     group_of_retry,
     is_derived,
@@ -35,6 +37,7 @@ from trimq.message.names import (
     retry_topic,
 )
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
+from trimq.plural import plural
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
@@ -62,6 +65,7 @@ __all__ = [
     "restrict",
     "set_offsets",
     "spans",
+    "warn_of_abandoned",
     "warn_of_other_queues",
     "warn_of_probe_topics",
 ]
@@ -237,6 +241,18 @@ async def warn_of_probe_topics(
             queues = await queue_offsets(mq.admin.session, topic, name) or {}
             if (name, topic) in pending or any(queue.maxOffset > queue.minOffset for queue in queues.values()):
                 log.warning("omitting the messages of %s's own topic %s: to copy them, name it with -t", name, topic)
+
+
+async def warn_of_abandoned(mq: trimq.Client, brokers: Collection[str]) -> None:
+    """Warn of the transactions that these brokers have given up on. No client can write copies of them."""
+    for name in sorted(set(brokers) - {LOGICAL_GROUP}):
+        with suppress(Denied):  # a copy needs no right on system topics
+            queues = await queue_offsets(mq.admin.session, GIVEN_UP_TOPIC, name) or {}
+            if count := sum(queue.maxOffset - queue.minOffset for queue in queues.values()):
+                log.warning(
+                    "omitting %s that %s has given up on: see trimq consume %s --no-follow",
+                    *(plural(count, "transaction"), name, GIVEN_UP_TOPIC),
+                )
 
 
 async def _drop_ignored(session: Session, name: str, topics: Iterable[TopicConfig]) -> None:

@@ -59,6 +59,7 @@ from trimq.backup.cluster import (
     restrict,
     set_offsets,
     spans,
+    warn_of_abandoned,
     warn_of_other_queues,
     warn_of_probe_topics,
 )
@@ -376,6 +377,7 @@ class Mirror:
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
         if not self._topics:
             await warn_of_probe_topics(self._source, before)
+            await warn_of_abandoned(self._source, before)
         self._left_out.update(catalog.left_out)
         await self._merge(catalog.entries)
         await self._sync_settings(brokers)

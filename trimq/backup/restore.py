@@ -15,10 +15,9 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -27,9 +26,9 @@ import anyio.to_thread
 
 import trimq
 from trimq.admin.replica_groups import is_trimq
-from trimq.admin.waiting import LEVELS_TOPIC, Waiting
+from trimq.admin.waiting import Waiting
 from trimq.admin.waiting import destination as due_in
-from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
+from trimq.backup.archive import Manifest, load, load_accounts, queue_file, read_chunks
 from trimq.backup.catalog import (
     ACCOUNTS,
     SavedCatalog,
@@ -45,13 +44,13 @@ from trimq.backup.cluster import (
     belongs_to,
     define,
     describe,
-    queue_count,
     replica_groups,
     restrict,
     set_offsets,
     spans,
     warn_of_other_queues,
 )
+from trimq.backup.delayed import Named, SavedDelays, postponed
 from trimq.backup.destination import Destination, pair
 from trimq.backup.identity import unique_id
 from trimq.backup.running import require_stopped, wait_until_unread, warn_if_read
@@ -64,7 +63,7 @@ from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError
 from trimq.message.compression import decompress
 from trimq.message.imports import COPY_GROUP, properties_for
 from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
-from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, TIMER_SHIFT, annotated, append, get
+from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.remoting.system import SystemClock
 from trimq.wire.reasons import Reason
@@ -89,7 +88,6 @@ READ_MAX = 4096
 PATIENCE_S = 600.0
 """The timeout for the destination to accept a batch."""
 _FIRST_STORED = FIRST_STORED.encode()
-_SKEW_MS = 60_000
 _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
 
@@ -118,28 +116,6 @@ def _text(properties: bytes, id: str) -> str:
         return text
     items = text.split("\x02")
     return "\x02".join(item if item.startswith("UNIQ_KEY\x01") else item.replace("\ufffd", "?") for item in items)
-
-
-def _postponed(message: trimq.Message, properties: bytes, record: Record, now_ms: int) -> tuple[trimq.Message, bytes]:
-    """Restore a message's delay.
-
-    A timer message keeps its due time, or is due immediately if that is invalid. A delay level restarts from zero,
-    and so does a delay that seems to begin in the future, because the source's clock was ahead.
-    """
-    if record.topic == LEVELS_TOPIC.encode():
-        level = record.queue_id + 1
-        return replace(message, delay_level=level), append(properties, b"DELAY", b"%d" % level)
-    due = get(record.properties, b"TIMER_OUT_MS") or b""
-    if not due.isdigit() or len(due) > 18:
-        return message, properties
-    if (shift := get(record.properties, TIMER_SHIFT) or b"").isdigit() and len(shift) <= 18:
-        due = b"%d" % (int(due) - int(shift))
-    for name, unit_ms in (b"TIMER_DELAY_SEC", 1000), (b"TIMER_DELAY_MS", 1):
-        delay = get(record.properties, name) or b""
-        if delay.isdigit() and len(delay) <= 15 and int(due) - int(delay) * unit_ms > now_ms + _SKEW_MS:
-            return replace(message, delay=timedelta()), append(properties, name, delay)
-    # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
-    return replace(message, delay=timedelta()), append(properties, b"TIMER_DELIVER_MS", due)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +162,7 @@ class QueueCopier:
             if not get(properties, b"UNIQ_KEY"):  # persist the offset id, because a resumed copy finds messages by id
                 properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
             if delayed:
-                message, properties = _postponed(message, properties, record, self._clock.wall_ms())
+                message, properties = postponed(message, properties, record, self._clock.wall_ms())
             elif self.compacted:  # a table uses store times to choose between a key's values in several queues
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
@@ -243,8 +219,6 @@ async def ids_from(
 
 QUEUES_AT_ONCE = 8
 Moved = Callable[[int], None]
-Named = tuple[trimq.Queue, str]
-"""A delayed message's destination queue and unique id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,9 +288,8 @@ async def restore(
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
     await wait_until_unread(mq, manifest, queues, destination)
-    delayed = Counter(
-        (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
-    )
+    delays = SavedDelays(folder, wanted, destination)
+    delayed = delays.count()
     await _prepare(mq, destination, partial(_refuse_unrelated, mq, folder, destination, queues, delayed))
     routes = mq.instance.routes  # the comparison has cached those of topics that were not writable then
     await map_concurrently(routes.refresh, sorted(filter(routes.known, names)), most=QUEUES_AT_ONCE)
@@ -334,14 +307,7 @@ async def restore(
         for span, each in zip(queues, done, strict=True):
             await put_marks(mq, each.queue, marks.get(span.place, ()), each.moved_to.__getitem__)
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
-        for queue, records in _delayed(folder, wanted, destination):
-            new = []
-            for record in records:
-                there[queue, unique_id(record)] -= 1
-                if there[queue, unique_id(record)] < 0:
-                    new.append(record)
-            await producers.copier(queue).put(new, delayed=True)
-            moved(len(records))
+        await _restore_delayed(producers, delays, there, moved)
     savepoint_count = 0
     for savepoint in catalog.cuts:
         ends = {each.queue: each.savepoint_ends.get(savepoint.name, 0) for each in done}
@@ -434,22 +400,17 @@ async def _cannot_inspect(mq: trimq.Client, broker: str, error: Denied | BrokerE
     return broker != LOGICAL_GROUP and not await is_trimq(mq.admin.session, broker)
 
 
-def _delayed(
-    folder: Path, brokers: Mapping[str, BrokerLayout], destination: Destination
-) -> Iterator[tuple[trimq.Queue, list[Record]]]:
-    """Yield batches of the delayed messages for these brokers' topics, each with its destination queue.
-
-    A message for a queue that was removed while it waited goes to one that remains.
-    """
-    for name, broker in brokers.items():
-        for chunk in read_chunks(delayed_file(folder, name)):
-            found: dict[trimq.Queue, list[Record]] = {}
-            for record in unpack_records(chunk.records):
-                queue = due_in(record, name)
-                if (config := broker.topics.get(queue.topic)) is not None:
-                    remaining = trimq.Queue(queue.topic, name, queue.id % queue_count(config))
-                    found.setdefault(destination.queue(remaining), []).append(record)
-            yield from found.items()
+async def _restore_delayed(producers: CopyProducers, delays: SavedDelays, there: Counter[Named], moved: Moved) -> None:
+    """Send the delayed messages, except those that are `there` already."""
+    with closing(delays.batches()) as batches:
+        for queue, records in batches:
+            new = []
+            for record in records:
+                there[queue, unique_id(record)] -= 1
+                if there[queue, unique_id(record)] < 0:
+                    new.append(record)
+            await producers.copier(queue).put(new, delayed=True)
+            moved(len(records))
 
 
 async def _waiting_there(

@@ -49,6 +49,7 @@ from trimq.backup.cluster import (
     replica_groups_of,
     require_topics,
     spans,
+    warn_of_abandoned,
     warn_of_probe_topics,
 )
 from trimq.backup.identity import is_same_queue, queue_identity
@@ -247,6 +248,7 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
     if not topics:
         pending = {(name, topic) for name, each in waiting.items() for topic in each.delayed_topics}
         await warn_of_probe_topics(mq, brokers, pending)
+        await warn_of_abandoned(mq, brokers)
     queues = await spans(mq, brokers)
     _check_readable(brokers, queues)
     used = [span for span in queues if span.count]

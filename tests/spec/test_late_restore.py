@@ -1,0 +1,100 @@
+"""A backup that is restored some time after it was taken, and messages at the limits of what a broker accepts."""
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster, stored
+from trimq import Message, Outcome, Start
+from trimq.errors import SendUnknown
+
+
+@asynccontextmanager
+async def restored(old, folder, *, after=0):
+    assert (await old.command("backup", folder)).ok
+    await old.shut_down()
+    await trio.sleep(after)
+    new = await old.start_another(1)
+    for _ in range(2):
+        assert (await new.command("restore", folder)).ok
+    async with new.connect() as there:
+        yield there
+
+
+@pytest.mark.parametrize("after", [0, 35, 60])
+@pytest.mark.parametrize("spooled", [False, True])
+def test_timers_arrive_in_order_of_due_time(after, spooled, tmp_path, monkeypatch):
+    if spooled:
+        monkeypatch.setattr("trimq.backup.delayed.MEMORY_BYTES", 500)
+        monkeypatch.setattr("trimq.backup.delayed.BATCH_BYTES", 500)
+
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        for seconds in 50, 20, 40, 30, 10:
+            await mq.send("t", str(seconds), delay=timedelta(seconds=seconds), order_key="k")
+        async with restored(old, tmp_path, after=after) as there, there.pull() as reader:
+            await trio.sleep(60 - after)
+            assert [each.text async for each in reader.iterate("t")] == ["10", "20", "30", "40", "50"]
+
+    scenario()
+
+
+def test_a_timer_with_the_longest_properties_keeps_its_time(tmp_path):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        due = trio.current_time() + 100
+        await mq.send("t", "x", properties={"p": "x" * 32639}, delay=timedelta(seconds=100))
+        async with restored(old, tmp_path, after=30) as there:
+            await trio.sleep_until(due - 1)
+            assert await stored(there) == []
+            await trio.sleep_until(due + 2)
+            assert await stored(there) == ["x"]
+
+    scenario()
+
+
+def test_a_retry_with_the_longest_names_is_restored(tmp_path):
+    topic, group = "t" * 127, "g" * 120
+
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        await mq.admin.create_topic(topic, queues=1)
+        await mq.send(topic, "x")
+        async with mq.pop(topic, group=group, start=Start.FIRST) as jobs:
+            await (await anext(jobs)).retry()
+            await (await anext(jobs)).ack()
+        async with restored(old, tmp_path) as there:
+            assert await stored(there, f"%RETRY%{group}+{topic}") == ["x"]
+
+    scenario()
+
+
+def test_skipped_occurrences_are_reported(tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        await mq.repeat("t", "x", name="often", cron="* * * * *")
+        await mq.repeat("t", "x", name="seldom", cron="@yearly")
+        async with restored(old, tmp_path, after=70) as there:
+            assert len(await there.admin.schedules()) == 2
+
+    scenario()
+    assert caplog.text.count("skips its occurrences") == 1
+    assert "schedule often of t skips" in caplog.text
+
+
+def test_an_abandoned_transaction_is_reported(tmp_path, caplog):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        async def check(message):
+            return Outcome.UNKNOWN
+
+        async with mq.producer("p", check=check) as producer:
+            with pytest.raises(SendUnknown):
+                async with producer.transaction(Message.of("t", "x")):
+                    await trio.sleep(50)
+        assert (await old.command("backup", tmp_path)).ok
+
+    scenario()
+    assert "omitting 1 transaction that broker-a has given up on" in caplog.text
