@@ -138,3 +138,15 @@ def test_a_returned_outcome_counts_as_raised(where):
         assert await reasons(mq) == ["refused"]
 
     scenario()
+
+
+@in_cluster(groups=1)
+async def test_a_dead_letter_without_its_topic_is_not_redriven_to_pop_consumers(cluster, mq):
+    async with mq.pop("t", group="g") as jobs:
+        await mq.send("t", "x", properties={"p": "x" * 32711})
+        async with await anext(jobs):
+            raise DeadLetter("refused")
+        assert not (await cluster.command("dlq", "redrive", "g", "--all")).ok
+    async with mq.subscribe("t", group="g") as jobs:
+        assert (await cluster.command("dlq", "redrive", "g", "--all")).ok
+        assert (await anext(jobs)).text == "x"

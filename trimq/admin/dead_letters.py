@@ -540,6 +540,8 @@ class DeadLetters:
         if retry_queues is not None:
             try:
                 read_from = await self._read_from(letter, retry_queues)
+                if not (has_origin or read_from):
+                    await _require_push(letter, retry_queues)
                 queue = await retry_queues.choose(read_from or letter.topic, letter.queue.group, letter.properties)
             except TrimqError as error:
                 return error
@@ -603,6 +605,14 @@ class DeadLetters:
                 config = SubscriptionGroupConfig(groupName=name, retryQueueNums=0)
                 await put_group(self._session, replica_group, to_builtins(config))
         self._prepared.add(replica_group)
+
+
+async def _require_push(letter: DeadLetterMessage, retry_queues: RetryQueues) -> None:
+    """Refuse a letter without its topic if its group is known to pop. Otherwise warn, since it may."""
+    problem = "the dead letter does not record its original topic, so only push consumers can get it"
+    if await retry_queues.pops(letter.queue.group, letter.properties):
+        raise BadRequest(problem, advice="resend it with trimq send")
+    log.warning(problem, extra={"id": letter.id})
 
 
 async def _require_readable(instance: Instance, session: Session, group: str, *, only_open: bool) -> None:
