@@ -371,7 +371,10 @@ class RouteTable:
     def _take_topics(self, group: BrokerGroup, reg: BrokerRegistration) -> None:
         if reg.topics is None or (reg.version == group.topics_version and not reg.paged):
             return
-        group.topics_version = reg.version
+        if reg.paged and not reg.full and group.topics_version is None:
+            group.forget_version()  # changes do not bring an outdated table up to date
+        else:
+            group.topics_version = reg.version
         reg.apply_to(group.topics)
         self.generation += 1
 
@@ -477,9 +480,10 @@ class RouteTable:
         return leader is not None and leader.conn_id == conn_id
 
     def moved_on(self, broker_name: str, version: DataVersion) -> None:
-        """Record that the stored topics match this version of the leader's topic table."""
+        """Record that the stored topics match this version of the leader's table, if they matched the one before."""
         group = self._groups[broker_name]
-        group.topics_version = group.replicas[LEADER_ID].version = version
+        if group.topics_version is not None:
+            group.topics_version = group.replicas[LEADER_ID].version = version
 
     def wipe_write_permission(self, broker_name: str) -> int:
         """Remove the write permission from all topics of a broker name, and return their number.

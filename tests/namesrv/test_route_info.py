@@ -417,3 +417,13 @@ def test_a_follower_is_enough_to_come_first_also_after_a_wipe(was_wiped: bool) -
     assert table.register(stray, conn_id=3, now=0).accepted
     assert table.register(replace(reg(term=2), lineage=1), conn_id=4, now=0).accepted
     assert not table.register(stray, conn_id=3, now=0).accepted
+
+
+def test_a_deleted_topic_returns_with_its_brokers_table_after_another_has_changed() -> None:
+    table, later = reported(RouteTable(), reg()), reg(counter=2)
+    assert table.delete_topic("T")
+    table.moved_on("broker-a", later.version)
+    assert table.refresh("broker-a", "h1:1", conn_id=1, now=0) != later.version
+    reported(table, replace(later, topics={"U": QUEUES}, full=False, paged=True))
+    assert table.refresh("broker-a", "h1:1", conn_id=1, now=0) != later.version
+    assert reported(table, later).route("T") is not None
