@@ -8,6 +8,7 @@ import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
 from trimq import Message, Outcome, Start
+from trimq.client.model import from_ms
 from trimq.errors import SendUnknown
 
 
@@ -98,3 +99,22 @@ def test_an_abandoned_transaction_is_reported(tmp_path, caplog):
 
     scenario()
     assert "omitting 1 transaction that broker-a has given up on" in caplog.text
+
+
+@pytest.mark.parametrize("lead", [0.07, 0.08, 0.09])
+def test_timers_that_become_due_during_the_restore_keep_their_order(lead, tmp_path):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        texts = [str(number) for number in range(300)]
+        due, at = trio.current_time() + 20, from_ms(mq.instance.clock.wall_ms() + 20_000)
+        for text in texts:
+            await mq.send("t", text, at=at, order_key="k")
+        assert (await old.command("backup", tmp_path)).ok
+        new = await old.start_another(1)
+        await trio.sleep_until(due - lead)
+        assert (await new.command("restore", tmp_path)).ok
+        await trio.sleep(3)
+        async with new.connect() as there, there.pull() as reader:
+            assert [each.text async for each in reader.iterate("t")] == texts
+
+    scenario()

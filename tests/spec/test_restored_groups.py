@@ -5,8 +5,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from tests.client.helpers.clusters import in_cluster
-from trimq import Start
+from tests.client.helpers.clusters import in_cluster, stored
+from trimq import DeadLetter, Start
 from trimq.errors import NoRoute
 
 
@@ -131,3 +131,30 @@ def test_a_mirror_reports_a_consumer_whose_copied_offsets_are_outdated(tmp_path,
 
     scenario()
     assert "may get finished messages again" in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+def test_a_consumer_that_adds_dead_letters_does_not_stop_a_restore(mode, tmp_path):
+    async def reject(message):
+        raise DeadLetter("refused")
+
+    @in_cluster()
+    async def scenario(old, mq):
+        await mq.admin.create_topic("wide", queues=8)
+        for number in range(16):
+            await mq.send("wide", str(number))
+        async with getattr(mq, mode)("wide", group="g", start=Start.FIRST) as consumer:
+            with trio.move_on_after(5):
+                await consumer.run(reject)
+        assert (await old.command("backup", tmp_path)).ok
+        new = await old.start_another(2)
+        async with new.connect() as there:
+            await there.admin.create_topic("wide", queues=8)
+            async with getattr(there, mode)("wide", group="g") as consumer, trio.open_nursery() as nursery:
+                nursery.start_soon(consumer.run, reject)
+                for _ in range(2):
+                    assert (await new.command("restore", tmp_path)).ok
+                nursery.cancel_scope.cancel()
+            assert await stored(there, "wide") == await stored(mq, "wide")
+
+    scenario()

@@ -25,6 +25,8 @@ __all__ = ["Named", "SavedDelays", "postponed"]
 BATCH_BYTES = 1 << 20
 MEMORY_BYTES = 256 << 20
 """Beyond this, the messages are sorted in a temporary file."""
+LEAD_MS = 2000
+"""Time for a timer to reach the broker. If it were overdue by then, it could overtake those that were not."""
 _SKEW_MS = 60_000
 _TIME_BYTES = 16
 """How much longer the property of a due time can be than that of a delay."""
@@ -90,8 +92,10 @@ def _due_ms(record: Record) -> int | None:
     return int(due) - (int(shift) if shift.isdigit() and len(shift) <= 18 else 0)
 
 
-def postponed(message: trimq.Message, properties: bytes, record: Record, now_ms: int) -> tuple[trimq.Message, bytes]:
-    """Restore a message's delay.
+def postponed(
+    message: trimq.Message, properties: bytes, record: Record, started_ms: int, now_ms: int
+) -> tuple[trimq.Message, bytes]:
+    """Restore a message's delay. `started_ms` is when the first delayed message of its queue was restored.
 
     A timer message keeps its due time, or is due immediately if that is invalid. A delay level restarts from zero,
     and so does a delay that seems to begin in the future, because the source's clock was ahead.
@@ -103,12 +107,13 @@ def postponed(message: trimq.Message, properties: bytes, record: Record, now_ms:
         return message, properties
     # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
     timed = replace(message, delay=timedelta())
+    at = due if due <= started_ms else max(due, now_ms + LEAD_MS)
     for name, unit_ms in (b"TIMER_DELAY_SEC", 1000), (b"TIMER_DELAY_MS", 1):
         delay = get(record.properties, name) or b""
         if not delay.isdigit() or len(delay) > 15:
             continue
         if due - int(delay) * unit_ms > now_ms + _SKEW_MS:
             return timed, append(properties, name, delay)
-        if due > now_ms and len(record.properties) > MAX_BYTES - _TIME_BYTES:
-            return timed, append(properties, name, b"%d" % ceil((due - now_ms) / unit_ms))
-    return timed, append(properties, b"TIMER_DELIVER_MS", b"%d" % due)
+        if at > now_ms and len(record.properties) > MAX_BYTES - _TIME_BYTES:
+            return timed, append(properties, name, b"%d" % min(int(delay), ceil((at - now_ms) / unit_ms)))
+    return timed, append(properties, b"TIMER_DELIVER_MS", b"%d" % at)

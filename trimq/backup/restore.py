@@ -18,7 +18,8 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
+from itertools import groupby
 from pathlib import Path
 
 import anyio
@@ -62,7 +63,7 @@ from trimq.env import Clock
 from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.imports import COPY_GROUP, properties_for
-from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
+from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, RETRY_PREFIX, is_derived, retry_topic
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.remoting.system import SystemClock
@@ -147,6 +148,7 @@ class QueueCopier:
         self, producer: trimq.Producer, queue: trimq.Queue, *, compacted: bool = False, clock: Clock | None = None
     ) -> None:
         self._clock = clock or SystemClock()
+        self._started_ms = self._clock.wall_ms()
         self._producer = producer
         self.compacted = compacted
         self.queue = queue
@@ -162,7 +164,7 @@ class QueueCopier:
             if not get(properties, b"UNIQ_KEY"):  # persist the offset id, because a resumed copy finds messages by id
                 properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
             if delayed:
-                message, properties = postponed(message, properties, record, self._clock.wall_ms())
+                message, properties = postponed(message, properties, record, self._started_ms, self._clock.wall_ms())
             elif self.compacted:  # a table uses store times to choose between a key's values in several queues
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
@@ -286,6 +288,7 @@ async def restore(
     if rewind:
         await require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
+    queues.sort(key=_stage)
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
     await wait_until_unread(mq, manifest, queues, destination)
     delays = SavedDelays(folder, wanted, destination)
@@ -300,7 +303,9 @@ async def restore(
         work = partial(
             _restore_queue, reader, producers, folder, moved, wanted, destination, savepoints, marks, delayed
         )
-        done = await map_concurrently(work, queues, most=QUEUES_AT_ONCE)
+        done: list[_Queue] = []
+        for _, stage in groupby(queues, _stage):
+            done += await map_concurrently(work, list(stage), most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
         await warn_if_read(mq, offsets, {each.queue: each.before for each in done})
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
@@ -333,6 +338,13 @@ async def restore(
         deleted_accounts=deleted,
         left_out=sorted(left_out),
     )
+
+
+def _stage(span: QueueSpan) -> int:
+    """Return when a queue is copied: before those whose failed messages a running consumer would add to it."""
+    if span.topic.startswith(DLQ_PREFIX):
+        return 0
+    return 1 if span.topic.startswith(RETRY_PREFIX) else 2
 
 
 async def _prepare(
@@ -402,6 +414,7 @@ async def _cannot_inspect(mq: trimq.Client, broker: str, error: Denied | BrokerE
 
 async def _restore_delayed(producers: CopyProducers, delays: SavedDelays, there: Counter[Named], moved: Moved) -> None:
     """Send the delayed messages, except those that are `there` already."""
+    copier = cache(producers.copier)
     with closing(delays.batches()) as batches:
         for queue, records in batches:
             new = []
@@ -409,7 +422,7 @@ async def _restore_delayed(producers: CopyProducers, delays: SavedDelays, there:
                 there[queue, unique_id(record)] -= 1
                 if there[queue, unique_id(record)] < 0:
                     new.append(record)
-            await producers.copier(queue).put(new, delayed=True)
+            await copier(queue).put(new, delayed=True)
             moved(len(records))
 
 
@@ -527,11 +540,14 @@ async def _compared(
 async def _delivered(
     reader: trimq.PullConsumer, target: trimq.Queue, first: int, delayed: Container[Named]
 ) -> list[Named]:
-    """Return the queue's messages from offset `first` on. Raises `BadRequest` unless they are restored delayed ones."""
+    """Return the restored delayed messages that a queue has from offset `first` on.
+
+    Raises `BadRequest` if it has others there, unless they are retries or dead letters, which a consumer may add.
+    """
     beyond = await ids_from(reader, target, first, lambda record: not is_scheduled(record))
-    if any((target, each) not in delayed for each in beyond):
+    if not is_derived(target.topic) and any((target, each) not in delayed for each in beyond):
         raise _unrelated_messages(target)
-    return [(target, each) for each in beyond for _ in beyond[each]]
+    return [(target, each) for each in beyond if (target, each) in delayed for _ in beyond[each]]
 
 
 async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, first: int, records: Sequence[Record]) -> None:
