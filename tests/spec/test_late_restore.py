@@ -8,6 +8,7 @@ import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
 from trimq import Message, Outcome, Start
+from trimq.backup.restore import QueueCopier
 from trimq.client.model import from_ms
 from trimq.errors import SendUnknown
 
@@ -116,5 +117,31 @@ def test_timers_that_become_due_during_the_restore_keep_their_order(lead, tmp_pa
         await trio.sleep(3)
         async with new.connect() as there, there.pull() as reader:
             assert [each.text async for each in reader.iterate("t")] == texts
+
+    scenario()
+
+
+def test_a_restore_that_resumes_at_once_keeps_the_order_of_timers(tmp_path, monkeypatch):
+    put = QueueCopier.put
+
+    async def put_one(copier, records, *, delayed):
+        await put(copier, records[:1], delayed=delayed)
+        raise SendUnknown("interrupted")
+
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        due = trio.current_time() + 20
+        for text in "ab":
+            await mq.send("t", text, delay=timedelta(seconds=20), order_key="k")
+        assert (await old.command("backup", tmp_path)).ok
+        new = await old.start_another(1)
+        await trio.sleep_until(due - 0.5)
+        with monkeypatch.context() as patch:
+            patch.setattr(QueueCopier, "put", put_one)
+            assert not (await new.command("restore", tmp_path)).ok
+        await trio.sleep(1)
+        assert (await new.command("restore", tmp_path)).ok
+        async with new.connect() as there, there.pull() as reader:
+            assert [each.text async for each in reader.iterate("t")] == ["a", "b"]
 
     scenario()

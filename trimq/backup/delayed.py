@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import replace
@@ -21,6 +22,8 @@ from trimq.message.properties import MAX_BYTES, TIMER_SHIFT, append, get
 from trimq.message.record import Record, unpack_record
 
 __all__ = ["Named", "SavedDelays", "postponed"]
+
+log = logging.getLogger(__name__)
 
 BATCH_BYTES = 1 << 20
 MEMORY_BYTES = 256 << 20
@@ -115,5 +118,6 @@ def postponed(
         if due - int(delay) * unit_ms > now_ms + _SKEW_MS:
             return timed, append(properties, name, delay)
         if at > now_ms and len(record.properties) > MAX_BYTES - _TIME_BYTES:
+            log.warning("message %r has no room for its due time, so it may come after slightly later ones", message.id)
             return timed, append(properties, name, b"%d" % min(int(delay), ceil((at - now_ms) / unit_ms)))
     return timed, append(properties, b"TIMER_DELIVER_MS", b"%d" % at)

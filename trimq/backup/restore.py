@@ -51,7 +51,7 @@ from trimq.backup.cluster import (
     spans,
     warn_of_other_queues,
 )
-from trimq.backup.delayed import Named, SavedDelays, postponed
+from trimq.backup.delayed import LEAD_MS, Named, SavedDelays, postponed
 from trimq.backup.destination import Destination, pair
 from trimq.backup.identity import unique_id
 from trimq.backup.running import require_stopped, wait_until_unread, warn_if_read
@@ -312,6 +312,8 @@ async def restore(
         for span, each in zip(queues, done, strict=True):
             await put_marks(mq, each.queue, marks.get(span.place, ()), each.moved_to.__getitem__)
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
+        if waits and delayed - there:  # overdue timers must not overtake those that the interrupted run has postponed
+            await anyio.sleep(2 * LEAD_MS / 1000)
         await _restore_delayed(producers, delays, there, moved)
     savepoint_count = 0
     for savepoint in catalog.cuts:
@@ -578,7 +580,8 @@ def _unverifiable(target: trimq.Queue) -> BadRequest:
 
 
 def _unrelated_messages(target: trimq.Queue) -> BadRequest:
+    stop = "stop its group's consumers and " if is_derived(target.topic) else ""
     return BadRequest(
         f"{target} has messages that are not from this backup",
-        advice="restore into a cluster without this topic, or delete the topic first",
+        advice=f"restore into a cluster without this topic, or {stop}delete the topic first",
     )
