@@ -63,7 +63,7 @@ class Owners:
         self._replicator = context.replicator
         self._name_server = name_server
         self._invoke = invoke
-        self._lacks_account = lacks_account
+        self.lacks_account = lacks_account
         self._routes: dict[str, tuple[float, TopicRouteData]] = {}
         self.changed = trio.Event()
         """Set and replaced whenever a topic changes."""
@@ -159,7 +159,7 @@ class Owners:
         A broker that has no account of its own keeps the client's signature, which is valid if nothing was changed.
         A request `for_admin` outlasts a transfer of that group's leadership, since no client library retries it.
         """
-        ext = command.ext if self._lacks_account() else unsigned(command.ext)
+        ext = command.ext if self.lacks_account() else unsigned(command.ext)
         code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered or has no leader"
         for address in await self._addresses(topic, group):
             invoke, sent = partial(self._invoke, address), replace(command, flag=0, ext=ext)
@@ -174,7 +174,7 @@ class Owners:
                     code = ResponseCode.SYSTEM_ERROR
                 break
             else:
-                if response.code == ResponseCode.NO_PERMISSION and self._lacks_account():
+                if response.code == ResponseCode.NO_PERMISSION and self.lacks_account():
                     needed = "when accounts are enabled, all brokers need the same innerClientAuthenticationCredentials"
                     raise Refused(response.code, f"{group} denied a request from {self._name}: {needed}")
                 # Drop the leader hints, which trimq's client would apply to this replica group.

@@ -276,3 +276,17 @@ async def test_expiring_lite_topics_continue_at_the_offsets_that_a_restore_or_mi
         assert await drain(consumer) == ["a3"]
         await trio.sleep(10)
     assert (await mq.admin.lag("web")).messages == 0
+
+
+@simulated()
+async def test_a_binding_that_one_replica_group_refuses_is_made_in_none(cluster, mq):
+    async with mq.pop("chat", group="web") as ordinary:
+        await send(mq, "a0")
+        await (await anext(ordinary)).retry()
+        await (await anext(ordinary)).ack()
+        with pytest.raises(BrokerError, match="already consumes chat"):
+            async with mq.lite("chat", group="web"):
+                pass
+        bodies = [f"{name}1" for name in "abcdefgh"]
+        assert len({receipt.queue.group for receipt in await send(mq, *bodies)}) == 2
+        assert await drain(ordinary) == bodies
