@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 import trio
 
-from tests.client.helpers.clusters import in_cluster, stored
+from tests.client.helpers.clusters import in_cluster, restart, stored
 from trimq import Message, Outcome, Start
 from trimq.backup.restore import QueueCopier
 from trimq.client.model import from_ms
@@ -143,5 +143,22 @@ def test_a_restore_that_resumes_at_once_keeps_the_order_of_timers(tmp_path, monk
         assert (await new.command("restore", tmp_path)).ok
         async with new.connect() as there, there.pull() as reader:
             assert [each.text async for each in reader.iterate("t")] == ["a", "b"]
+
+    scenario()
+
+
+def test_timers_of_two_topics_may_share_their_id_and_time(tmp_path):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        now, hour = mq.instance.clock.wall_ms(), 3_600_000
+        await mq.admin.create_topic("u", queues=1)
+        for topic in "tu":
+            async with mq.producer() as producer:
+                await producer.send(Message(topic=topic, body=b"x", id="order-1", at=from_ms(now + 60 * hour)))
+            if topic == "t":  # the broker moves this one closer to its time
+                await restart(old, clock_ms=now + 40 * hour)
+                await trio.sleep(10)
+        async with restored(old, tmp_path) as there:
+            assert sorted(each.topic for each in await there.admin.timers()) == ["t", "u"]
 
     scenario()

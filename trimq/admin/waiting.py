@@ -232,16 +232,17 @@ class Waiting:
     async def _timers(self) -> list[TimedMessage]:
         """List all timer messages in two passes, because the broker may move one to a page that was already read."""
         found: list[TimedMessage] = []
-        seen: dict[tuple[str, int], int] = {}
+        seen: dict[tuple[str, int, str, int, int], int] = {}
         for walk in range(2):
             after = None
             while after != "":
                 page = await self._request(RequestCode.LIST_TIMERS, maxNum="1000", after=after or "")
                 after = page.ext.get("next", "")
                 for each in TimerList.from_json(page.body).messages:
-                    before = seen.get((each.msgId, each.dueMs))
+                    key = each.topic, each.queueId, each.msgId, each.dueMs, each.bornMs
+                    before = seen.get(key)
                     if before is None or (not walk and before == each.rolled):  # or one message sent twice
-                        seen[each.msgId, each.dueMs] = each.rolled
+                        seen[key] = each.rolled
                         found.append(each)
         return found
 
