@@ -519,3 +519,14 @@ async def test_a_first_grpc_send_with_a_key_needs_no_right_to_the_template(clust
     async with cluster.connect("bank") as bank:
         route = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={"topic": "jobs"})
         assert "may not see" in (await bank.admin.invoke(f"10.0.0.1:{CLIENT_PORT}", route)).remark
+
+
+@with_quotas(send_rate=50_000)
+async def test_a_redrive_proceeds_at_about_the_send_rate(cluster, root, shop):
+    async with shop.subscribe("jobs", group="g") as jobs:
+        for _ in range(260):
+            await root.send("jobs", "x" * 1000)
+            await (await anext(jobs)).dead_letter("refused")
+    with trio.fail_after(20):
+        async with shop.admin.dead_letters("g") as letters:
+            assert [each.ok async for each in letters.redrive()] == [True] * 260

@@ -80,6 +80,8 @@ log = library_log(__name__)
 PAGE = 64
 AT_ONCE_MAX = 256
 """The maximum number of letters in flight."""
+AT_ONCE_WITH_ACCOUNT = 16
+"""An account may have a quota. Each send over it pauses the connection, so more would time out."""
 AT_ONCE_BYTES = 4 << 20
 DAY_MS = 86_400_000
 VARIANTS_MAX = 3
@@ -476,6 +478,7 @@ class DeadLetters:
         retry_queues = RetryQueues(self._instance, self._session, self.group) if is_for_group else None
         failed: set[Queue] = set()
         some: list[tuple[DeadLetterMessage, DeadLetterMessage]] = []
+        limit = AT_ONCE_WITH_ACCOUNT if self._session.logged_in else AT_ONCE_MAX
         size, most = 0, 1  # start with one, so a caller that stops after the first result has sent only one
         async with aclosing(self.read(again=False) if letters is None else _each(letters)) as source:
             async for letter in source:
@@ -484,7 +487,7 @@ class DeadLetters:
                 if len(some) >= most or size >= AT_ONCE_BYTES:
                     for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
                         yield done
-                    some, size, most = [], 0, min(2 * most, AT_ONCE_MAX)
+                    some, size, most = [], 0, min(2 * most, limit)
         for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
             yield done
 
