@@ -57,6 +57,7 @@ from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
 from broker.consuming.keeping import Keeping
 from broker.consuming.leaderless import Leaderless
+from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HoldTable, LongPolling
 from broker.consuming.lost_tail import LostTail
@@ -564,8 +565,11 @@ class Wiring:
             )
         )
         add(RedriveMarks(admission, queues))
+        bindings = add(BindingChecks(admission, queues.owners))
         lite = add(
-            LiteProcessor(config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers)
+            LiteProcessor(
+                config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers, bindings
+            )
         )
         add(LiteAdmin(state, admission, clock, queues, lite, self.access))
         delays = DelayRouter(config, admission, clock, Wheel(config.timer_roll_s * 1000))
@@ -584,6 +588,7 @@ class Wiring:
         )
         return _Consuming(
             members=members,
+            bindings=bindings,
             leases=leases,
             cursors=cursors,
             commits=commits,
@@ -719,7 +724,7 @@ class Wiring:
         )
         add(DiskReserve(config, state, store, replicator, peers))
         add(ClockCheck(state, store, replicator, peers))
-        add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
+        add(GroupAdmin(state, admission, replicator, clients, access, consuming.members, consuming.bindings))
         add(
             ProgressAdmin(
                 config,
@@ -828,6 +833,7 @@ class _Consuming:
     """The features for consumers that other features use."""
 
     members: GroupMembers
+    bindings: BindingChecks
     leases: Leases
     cursors: Cursors
     commits: OffsetCommits

@@ -28,6 +28,7 @@ from broker.cluster.catalog import shared_groups
 from broker.cluster.group_settings import check_config, config_ops, deletion_ops
 from broker.cluster.wire_forms import data_version, group_config
 from broker.consuming.consumer_groups import GroupMembers
+from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
 from broker.log.requests import no_such_queue
@@ -44,6 +45,7 @@ from broker.store.pulls import Found
 from broker.topics.queue import Queue
 from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
+from trimq.message.lite import BIND_TOPIC
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE
@@ -96,7 +98,9 @@ class GroupAdmin(Component):
         clients: ClientTable,
         access: Access,
         members: GroupMembers,
+        bindings: BindingChecks,
     ) -> None:
+        self._bindings = bindings
         self._state = state
         self._admission = admission
         self._replicator = replicator
@@ -108,7 +112,7 @@ class GroupAdmin(Component):
     async def put(self, request: Request) -> bytes:
         """Create or update a consumer group."""
         config = SubscriptionGroupConfig.from_json(request.command.body)
-        check_config(config)
+        await self._validate(config)
         if CLUSTER_WIDE in request.ext:
             ops = shared_groups.edit_ops(self._admission, config, request.ext[CLUSTER_WIDE].split(","))
         else:
@@ -125,10 +129,15 @@ class GroupAdmin(Component):
                 ResponseCode.INVALID_PARAMETER, "the request body contains no consumer group (groupConfigList)"
             )
         for config in wanted:
-            check_config(config)
+            await self._validate(config)
         for config in wanted:
             await self._admission.apply(config_ops(self._admission, config))
         return request.success()
+
+    async def _validate(self, config: SubscriptionGroupConfig) -> None:
+        check_config(config)
+        if parent := config.attributes.get(f"+{BIND_TOPIC}"):
+            await self._bindings.require_consent(config.groupName, parent)
 
     @route(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_groups(self, request: Request) -> bytes:

@@ -1,12 +1,14 @@
 """Lite topic cases that the random programs do not cover, on a simulated cluster."""
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 import trio
 
 import trimq
+from broker.metadata.lite import bound_topic
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
 from trimq.backup.cluster import set_offsets
@@ -287,6 +289,26 @@ async def test_a_binding_that_one_replica_group_refuses_is_made_in_none(cluster,
         with pytest.raises(BrokerError, match="already consumes chat"):
             async with mq.lite("chat", group="web"):
                 pass
+        bind = "admin updateSubGroup -g web --attributes +lite.bind.topic=chat"
+        assert not (await cluster.command(*bind.split())).ok
         bodies = [f"{name}1" for name in "abcdefgh"]
         assert len({receipt.queue.group for receipt in await send(mq, *bodies)}) == 2
         assert await drain(ordinary) == bodies
+
+
+@simulated(nodes=3)
+async def test_consumers_of_two_parents_never_split_their_group(cluster, mq):
+    async def join(parent, group):
+        with suppress(BrokerError):
+            async with cluster.connect() as own, own.lite(parent, group=group):
+                pass
+
+    await mq.admin.create_topic("other", queues=2, lite=True)
+    await trio.sleep(1)
+    for group in (f"g{number}" for number in range(20)):
+        async with trio.open_nursery() as nursery:
+            for parent in "chat", "other":
+                nursery.start_soon(join, parent, group)
+        await trio.sleep(0.1)
+        states = [cluster.sim.replica(cluster.sim.leader(name), name).state for name in cluster.sim.groups]
+        assert len({bound_topic(state.groups.get(group)) for state in states} - {""}) <= 1

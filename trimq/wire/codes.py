@@ -233,6 +233,8 @@ class RequestCode(IntEnum):
     """Get the message counts of all topics. Body: `trimq.wire.body.stats.TopicTotals`."""
     ADOPT_KEYS = 9082
     """Fetch the idempotency keys of a replica group that is being drained, and succeed once that is done."""
+    CHECK_LITE_BINDING = 9083
+    """Ask another replica group whether it could bind a consumer group to a parent of lite topics."""
     RELAY_LITE_REQUEST = 9090
     RELAY_GRPC_REQUEST = 9091
     """Serve a request for a gRPC client of another server (`trimq.grpc.relay`)."""

@@ -6,42 +6,77 @@ consumer could read the whole topic.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
 import trio
 
-from broker.server.request import Refused
+from broker.auth.rights import CONSUME
+from broker.consuming.subscriptions import check_binding
+from broker.hooks import Component
+from broker.log.admission import Admission
+from broker.metadata.lite import bound_topic
+from broker.metadata.topic_kinds import kinds_elsewhere
+from broker.server.request import Refused, Request
+from broker.server.routes import route
 from broker.topics.owners import Owners
-from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import CHECK_BINDING
+from trimq.wire.headers.lite import LiteBindingHeader
 
-__all__ = ["check_binding_elsewhere"]
+__all__ = ["BindingChecks"]
 
 TIMEOUT_S: Final = 0.5
 
 
-async def check_binding_elsewhere(owners: Owners, replica_groups: Iterable[str], group: str, topic: str) -> None:
-    """Raise `Refused` if one of these replica groups would refuse the binding. One that is down cannot object."""
-    if owners.lacks_account():
-        return
-    # An earlier version ignores the field, and removes the subscriptions of a client that does not exist.
-    change = LiteSubscription(action="COMPLETE_REMOVE", clientId=CHECK_BINDING, group=group, topic=topic)
-    body = LiteSubscriptionRequest(subscriptionSet=[change]).to_json()
-    command = Command(code=RequestCode.LITE_SUBSCRIPTION_CTL, ext={CHECK_BINDING: "true"}, body=body)
-    objections: list[str] = []
+class BindingChecks(Component):
+    """Sends this replica group's checks, and answers those of the others."""
 
-    async def ask(replica_group: str) -> None:
-        with trio.move_on_after(TIMEOUT_S), suppress(Refused):
-            response = await owners.request(topic, replica_group, command)
-            if response.code == ResponseCode.INVALID_PARAMETER:
-                objections.append(response.remark)
+    def __init__(self, admission: Admission, owners: Owners) -> None:
+        self._admission = admission
+        self._owners = owners
+        self._pending: list[tuple[str, str]] = []
+        """The consumer groups and parents of the checks in flight, at most one for each worker."""
 
-    async with trio.open_nursery() as nursery:
-        for replica_group in replica_groups:
-            nursery.start_soon(ask, replica_group)
-    if objections:
-        raise Refused(ResponseCode.INVALID_PARAMETER, min(objections))
+    async def require_consent(self, group: str, topic: str) -> None:
+        """Raise `Refused` if another replica group refuses a new binding. One that does not respond cannot object."""
+        others = kinds_elsewhere(self._admission.state.tables, topic)
+        if not others or bound_topic(self._admission.view.group(group)) or self._owners.lacks_account():
+            return
+        self._check(group, topic)
+        header = LiteBindingHeader(consumer_group=group, topic=topic)
+        command = Command(code=RequestCode.CHECK_LITE_BINDING, ext=header.to_ext())
+        objections: list[str] = []
+
+        async def ask(replica_group: str) -> None:
+            with trio.move_on_after(TIMEOUT_S), suppress(Refused):
+                response = await self._owners.request(topic, replica_group, command)
+                if response.code == ResponseCode.INVALID_PARAMETER:
+                    objections.append(response.remark)
+
+        self._pending.append((group, topic))
+        try:
+            async with trio.open_nursery() as nursery:
+                for replica_group in sorted(others):
+                    nursery.start_soon(ask, replica_group)
+        finally:
+            self._pending.remove((group, topic))
+        if objections:
+            raise Refused(ResponseCode.INVALID_PARAMETER, min(objections))
+
+    @route(RequestCode.CHECK_LITE_BINDING, pool="query", right=CONSUME)  # a pool in which nothing waits for this check
+    async def answer(self, request: Request) -> bytes:
+        """Succeed if the consumer group could be bound to the parent here."""
+        header = LiteBindingHeader.from_ext(request.ext)
+        self._check(header.consumer_group, header.topic)
+        return request.success()
+
+    def _check(self, group: str, topic: str) -> None:
+        if (info := self._admission.view.group(group)) is not None:
+            check_binding(self._admission.state, info, topic)
+        for name, parent in self._pending:
+            if name == group and parent != topic:
+                raise Refused(
+                    ResponseCode.INVALID_PARAMETER,
+                    f"consumer group {group} is being bound to the lite topics of {parent}: use another group",
+                )

@@ -18,7 +18,7 @@ from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
-from broker.consuming.lite.binding import check_binding_elsewhere
+from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import AGAIN_S, LiteGroup, LiteTerm
 from broker.consuming.lite.origin import client_address
@@ -34,7 +34,6 @@ from broker.log.charging import OverQuota, on_behalf_of
 from broker.metadata import lite
 from broker.metadata.ops import LEVEL_6, tid_of
 from broker.metadata.state import Deleted, GroupState
-from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.peers import Peers
@@ -51,7 +50,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_subscribed
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import CHECK_BINDING, PAYER, PROPOSED_MS, REFUSED_QUOTA, PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import PAYER, PROPOSED_MS, REFUSED_QUOTA, PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 from trimq.wire.reasons import Reason
 
@@ -81,6 +80,7 @@ class LiteProcessor(Component):
         cursors: Cursors,
         server: PopServer,
         peers: Peers,
+        bindings: BindingChecks,
     ) -> None:
         self._config = config
         self._state = state
@@ -94,6 +94,7 @@ class LiteProcessor(Component):
         self._cursors = cursors
         cursors.on_settled.append(self._settled)
         self._peers = peers
+        self._bindings = bindings
         self._groups: dict[int, LiteGroup] = {}
         self._term = LiteTerm()
         self._tasks: trio.Nursery | None = None
@@ -242,9 +243,7 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId must have 1 to {CLIENT_ID_MAX} characters")
         self.parent(topic)
         await self._peers.raise_level(LEVEL_6, "lite topics")
-        is_bound = lite.bound_topic(self._admission.view.group(name))
-        if not is_bound and (others := kinds_elsewhere(self._state.tables, topic)):
-            await check_binding_elsewhere(self._queues.owners, sorted(others), name, topic)
+        await self._bindings.require_consent(name, topic)
         info = self._admission.ensure_group(name)
         if lite.bound_topic(info) != topic:
             check_binding(self._state, info, topic)
@@ -305,11 +304,6 @@ class LiteProcessor(Component):
             )
         for change in changes:
             _validate(change)
-        if request.ext.get(CHECK_BINDING) == "true":
-            for change in changes:
-                if (info := self._admission.view.group(change.group)) is not None:
-                    check_binding(self._state, info, change.topic)
-            return request.success()
         peer = (await client_address(request, changes[0].topic, self._config, self._queues.owners))[:CLIENT_ID_MAX]
         try:
             with on_behalf_of(self._state.accounts.by_name.get(request.ext.get(PAYER, ""))):

@@ -8,12 +8,12 @@ from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
     "ALSO_NEEDED_IN",
-    "CHECK_BINDING",
     "ORIGIN",
     "PAYER",
     "PROPOSED_MS",
     "REFUSED_QUOTA",
     "UNSUBSCRIBED",
+    "LiteBindingHeader",
     "LiteClientHeader",
     "LiteGroupHeader",
     "LiteTopicHeader",
@@ -29,8 +29,6 @@ ALSO_NEEDED_IN = "alsoNeededIn"
 """A trimq field in the response to 200071: the comma-separated other replica groups that must not miss the change."""
 PROPOSED_MS = "proposedMs"
 """Another, also for 9092: a time for a takeover that is not made yet, later than that of the one it would replace."""
-CHECK_BINDING = "checkBinding"
-"""A trimq field of 200071: change nothing, but refuse if the group could not be bound to the topic."""
 ORIGIN = "origin"
 """A trimq field of 200071 and 9092: the address of the gRPC client for which a server passes the request on."""
 PAYER = "payer"
@@ -100,6 +98,13 @@ class LiteClientHeader(Header, frozen=True, kw_only=True):
     group: str
     client_id: str
     max_count: I32 = 1_000
+
+
+class LiteBindingHeader(Header, frozen=True, kw_only=True):
+    """Code 9083."""
+
+    consumer_group: str
+    topic: str
 
 
 class LiteGroupHeader(Header, frozen=True, kw_only=True):
