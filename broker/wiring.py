@@ -565,7 +565,7 @@ class Wiring:
             )
         )
         add(RedriveMarks(admission, queues))
-        bindings = add(BindingChecks(admission, queues.owners))
+        bindings = add(BindingChecks(config.broker_name, admission, queues.owners))
         lite = add(
             LiteProcessor(
                 config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers, bindings

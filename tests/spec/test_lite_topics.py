@@ -62,6 +62,11 @@ async def admin(cluster, line):
     return json.loads(output.stdout)
 
 
+def parents_of(cluster, group):
+    states = [cluster.sim.replica(cluster.sim.leader(name), name).state for name in cluster.sim.groups]
+    return {bound_topic(state.groups.get(group)) for state in states} - {""}
+
+
 def lite_rows(cluster):
     replicas = [cluster.sim.replica(node, group) for node in cluster.sim.nodes for group in cluster.sim.groups]
     return [key for each in replicas for key in each.state.progress.values if key[0].startswith("lite")]
@@ -310,5 +315,16 @@ async def test_consumers_of_two_parents_never_split_their_group(cluster, mq):
             for parent in "chat", "other":
                 nursery.start_soon(join, parent, group)
         await trio.sleep(0.1)
-        states = [cluster.sim.replica(cluster.sim.leader(name), name).state for name in cluster.sim.groups]
-        assert len({bound_topic(state.groups.get(group)) for state in states} - {""}) <= 1
+        assert len(parents_of(cluster, group)) <= 1
+
+
+@simulated()
+async def test_a_refused_binding_to_a_plain_topic_is_made_nowhere(cluster, mq):
+    await mq.admin.create_topic("plain", queues=2)
+    async with mq.pop("plain", group="web") as ordinary:
+        await mq.send("plain", "x")
+        await (await anext(ordinary)).retry()
+        await (await anext(ordinary)).ack()
+    bind = "admin updateSubGroup -g web --attributes +lite.bind.topic=plain"
+    assert not (await cluster.command(*bind.split())).ok
+    assert parents_of(cluster, "web") == set()

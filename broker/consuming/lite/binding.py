@@ -17,6 +17,7 @@ from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.metadata.lite import bound_topic
 from broker.metadata.topic_kinds import kinds_elsewhere
+from broker.metadata.topic_rules import no_lite_topics
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.owners import Owners
@@ -32,7 +33,8 @@ TIMEOUT_S: Final = 0.5
 class BindingChecks(Component):
     """Sends this replica group's checks, and answers those of the others."""
 
-    def __init__(self, admission: Admission, owners: Owners) -> None:
+    def __init__(self, name: str, admission: Admission, owners: Owners) -> None:
+        self._name = name
         self._admission = admission
         self._owners = owners
         self._pending: list[tuple[str, str]] = []
@@ -40,8 +42,9 @@ class BindingChecks(Component):
 
     async def require_consent(self, group: str, topic: str) -> None:
         """Raise `Refused` if another replica group refuses a new binding. One that does not respond cannot object."""
-        others = kinds_elsewhere(self._admission.state.tables, topic)
-        if not others or bound_topic(self._admission.view.group(group)) or self._owners.lacks_account():
+        if bound_topic(self._admission.view.group(group)) or self._owners.lacks_account():
+            return
+        if not (others := await self._other_groups(topic)):
             return
         self._check(group, topic)
         header = LiteBindingHeader(consumer_group=group, topic=topic)
@@ -63,6 +66,14 @@ class BindingChecks(Component):
             self._pending.remove((group, topic))
         if objections:
             raise Refused(ResponseCode.INVALID_PARAMETER, min(objections))
+
+    async def _other_groups(self, topic: str) -> set[str]:
+        """The catalog lacks plain topics, to which an admin may bind a group before converting them."""
+        others = set(kinds_elsewhere(self._admission.state.tables, topic))
+        if (own := self._admission.view.topic(topic.encode())) is not None and no_lite_topics(topic, own):
+            with trio.move_on_after(TIMEOUT_S):
+                others.update(queues.brokerName for queues in (await self._owners.route(topic)).queueDatas)
+        return others - {self._name}
 
     @route(RequestCode.CHECK_LITE_BINDING, pool="query", right=CONSUME)  # a pool in which nothing waits for this check
     async def answer(self, request: Request) -> bytes:
