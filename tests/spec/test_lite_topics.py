@@ -326,5 +326,6 @@ async def test_a_refused_binding_to_a_plain_topic_is_made_nowhere(cluster, mq):
         await (await anext(ordinary)).retry()
         await (await anext(ordinary)).ack()
     bind = "admin updateSubGroup -g web --attributes +lite.bind.topic=plain"
-    assert not (await cluster.command(*bind.split())).ok
+    for where in "", " -b broker-a", " -b broker-b":
+        assert not (await cluster.command(*(bind + where).split())).ok
     assert parents_of(cluster, "web") == set()

@@ -137,7 +137,7 @@ def _attributes(ctx: click.Context, param: click.Parameter, text: str | None) ->
     changes = [each.strip().partition("=") for each in text.split(",")]
     if any(name[:1] != ("+" if equals else "-") for name, equals, _ in changes):
         raise click.BadParameter("expected a comma-separated list of +NAME=VALUE (set) and -NAME (remove)")
-    return {name.removeprefix("+"): value for name, _, value in changes}
+    return {name: value for name, _, value in changes}
 
 
 def read_retry_delays(text: str | None) -> object:
