@@ -327,9 +327,13 @@ async def _start_rotation(admin: Admin, name: str, secret: str, as_json: bool) -
 def delete(name: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Delete an account and its rights."""
     if not yes:
-        if call(namesrv, lambda admin: admin.account(name)) is None:
+        names = [each.name for each in call(namesrv, lambda admin: admin.accounts())]
+        if name not in names:
             fail(f"account {name} does not exist")
-        confirm_on_cluster(f"Delete account {name}", f"Clients will no longer be able to log in as {name}.")
+        effects = [f"Clients will no longer be able to log in as {name}."]
+        if names == [name]:
+            effects.append("It is the last account: every client is then served, unless the brokers require accounts.")
+        confirm_on_cluster(f"Delete account {name}", *effects)
     call(namesrv, lambda admin: _everywhere(admin.delete_account(name)))
     _report(as_json, {"account": name, "deleted": True}, f"deleted account {name}")
 
