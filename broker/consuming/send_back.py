@@ -43,6 +43,7 @@ from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
+from trimq.message.imports import real_topic
 from trimq.message.permissions import PERM_WRITE
 from trimq.message.pop import Handle
 from trimq.message.record import Record, unpack_record, unpack_records
@@ -65,7 +66,8 @@ def _is_named(record: Record, header: SendBackHeader, position: int) -> bool:
     """Return whether a request means this record, which was delivered from `position`."""
     found = properties.parse(record.properties)
     ids = found.get("UNIQ_KEY"), offset_message_id(record.store_host, position)
-    topics = record.topic.decode(), found.get(properties.RETRY_TOPIC)
+    stored_in = record.topic.decode()
+    topics = stored_in, found.get(properties.RETRY_TOPIC), real_topic(stored_in, record.properties)
     return header.origin_msg_id in ids and header.origin_topic in topics
 
 

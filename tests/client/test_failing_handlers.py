@@ -150,3 +150,13 @@ async def test_a_dead_letter_without_its_topic_is_not_redriven_to_pop_consumers(
     async with mq.subscribe("t", group="g") as jobs:
         assert (await cluster.command("dlq", "redrive", "g", "--all")).ok
         assert (await anext(jobs)).text == "x"
+
+
+@in_cluster()
+async def test_a_logical_queues_retry_without_room_for_its_topic_can_be_rejected(cluster, mq):
+    assert (await cluster.command("admin", "topic", "spread", "-t", "p", "-q", 2, "--yes")).ok
+    async with mq.pop("p", group="g") as jobs:
+        await mq.send("p", "x", order_key="k", properties={"p": "x" * 32690})
+        await (await anext(jobs)).retry()
+        await (await anext(jobs)).dead_letter("refused")
+    assert await stored(mq, "%DLQ%g") == ["x"]
