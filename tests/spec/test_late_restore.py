@@ -162,3 +162,19 @@ def test_timers_of_two_topics_may_share_their_id_and_time(tmp_path):
             assert sorted(each.topic for each in await there.admin.timers()) == ["t", "u"]
 
     scenario()
+
+
+def test_a_timer_is_not_postponed_past_its_expiry(tmp_path):
+    @in_cluster(groups=1)
+    async def scenario(old, mq):
+        due = trio.current_time() + 20
+        await mq.send("t", "x", delay=timedelta(seconds=20), ttl=timedelta(seconds=21))
+        assert (await old.command("backup", tmp_path)).ok
+        new = await old.start_another(1)
+        await trio.sleep_until(due - 0.5)
+        assert (await new.command("restore", tmp_path)).ok
+        await trio.sleep_until(due + 0.5)
+        async with new.connect() as there:
+            assert await stored(there) == ["x"]
+
+    scenario()

@@ -18,7 +18,7 @@ from trimq.backup.archive import delayed_file, read_chunks
 from trimq.backup.cluster import BrokerLayout, queue_count
 from trimq.backup.destination import Destination
 from trimq.backup.identity import unique_id
-from trimq.message.properties import MAX_BYTES, TIMER_SHIFT, append, get
+from trimq.message.properties import EXPIRES, MAX_BYTES, TIMER_SHIFT, append, get
 from trimq.message.record import Record, unpack_record
 
 __all__ = ["Named", "SavedDelays", "postponed"]
@@ -111,6 +111,8 @@ def postponed(
     # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
     timed = replace(message, delay=timedelta())
     at = due if due <= started_ms else max(due, now_ms + LEAD_MS)
+    if (expiry := get(properties, EXPIRES.encode())) and int(expiry) < at + LEAD_MS:
+        at = due  # postponed, it might expire unread
     for name, unit_ms in (b"TIMER_DELAY_SEC", 1000), (b"TIMER_DELAY_MS", 1):
         delay = get(record.properties, name) or b""
         if not delay.isdigit() or len(delay) > 15:
