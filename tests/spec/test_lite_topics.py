@@ -12,7 +12,7 @@ from broker.metadata.lite import bound_topic
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
 from trimq.backup.cluster import set_offsets
-from trimq.errors import BadRequest, BrokerError, Denied, NoRoute
+from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.sim import run_simulation
@@ -320,12 +320,16 @@ async def test_consumers_of_two_parents_never_split_their_group(cluster, mq):
 
 @simulated()
 async def test_a_refused_binding_to_a_plain_topic_is_made_nowhere(cluster, mq):
-    await mq.admin.create_topic("plain", queues=2)
+    await mq.admin.create_topic("plain", queues=2, groups=["broker-b"])
     async with mq.pop("plain", group="web") as ordinary:
         await mq.send("plain", "x")
         await (await anext(ordinary)).retry()
         await (await anext(ordinary)).ack()
-    bind = "admin updateSubGroup -g web --attributes +lite.bind.topic=plain"
-    for where in "", " -b broker-a", " -b broker-b":
-        assert not (await cluster.command(*(bind + where).split())).ok
+    await trio.sleep(0.2)
+    for where in "", "-b broker-a", "-b broker-b":
+        bind = f"admin updateSubGroup -g web --attributes +lite.bind.topic=plain {where}"
+        assert not (await cluster.command(*bind.split())).ok
+    for topic in "plain", "missing":
+        with pytest.raises(TrimqError, match="already consumes"):
+            await mq.admin.update_group("web", settings={"attributes": {"lite.bind.topic": topic}}, broker="broker-a")
     assert parents_of(cluster, "web") == set()

@@ -778,7 +778,10 @@ async def _change_group(
 ) -> Changes:
     before = await settings_at(session, group, address)
     known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
-    body = encode_body({**known, "attributes": {}, **wanted})  # in a request, attributes are edits
+    edits = wanted.get("attributes", {})  # in a request, attributes are edits
+    if isinstance(edits, Mapping):
+        edits = {name if name.startswith(("+", "-")) else f"+{name}": value for name, value in edits.items()}
+    body = encode_body({**known, **wanted, "attributes": edits})
     ext = scope(broker, ",".join(["groupName", *wanted]))
     await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, ext, body)
     if "attributes" in wanted:

@@ -21,6 +21,7 @@ from broker.metadata.topic_rules import no_lite_topics
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.owners import Owners
+from trimq.message.names import retry_topic
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.lite import LiteBindingHeader
@@ -44,7 +45,8 @@ class BindingChecks(Component):
         """Raise `Refused` if another replica group refuses a new binding. One that does not respond cannot object."""
         if bound_topic(self._admission.view.group(group)) or self._owners.lacks_account():
             return
-        if not (others := await self._other_groups(topic)):
+        routed, others = await self._whom_to_ask(group, topic)
+        if not others:
             return
         self._check(group, topic)
         header = LiteBindingHeader(consumer_group=group, topic=topic)
@@ -53,7 +55,7 @@ class BindingChecks(Component):
 
         async def ask(replica_group: str) -> None:
             with trio.move_on_after(TIMEOUT_S), suppress(Refused):
-                response = await self._owners.request(topic, replica_group, command)
+                response = await self._owners.request(routed, replica_group, command)
                 if response.code == ResponseCode.INVALID_PARAMETER:
                     objections.append(response.remark)
 
@@ -67,13 +69,17 @@ class BindingChecks(Component):
         if objections:
             raise Refused(ResponseCode.INVALID_PARAMETER, min(objections))
 
-    async def _other_groups(self, topic: str) -> set[str]:
-        """The catalog lacks plain topics, to which an admin may bind a group before converting them."""
-        others = set(kinds_elsewhere(self._admission.state.tables, topic))
-        if (own := self._admission.view.topic(topic.encode())) is not None and no_lite_topics(topic, own):
-            with trio.move_on_after(TIMEOUT_S):
-                others.update(queues.brokerName for queues in (await self._owners.route(topic)).queueDatas)
-        return others - {self._name}
+    async def _whom_to_ask(self, group: str, topic: str) -> tuple[str, set[str]]:
+        """Return the other replica groups that may object, and first the topic whose route has their addresses.
+
+        An admin may name a topic that is not a parent yet. Then they are those that have the consumer group.
+        """
+        if not no_lite_topics(topic, self._admission.view.topic(topic.encode())):
+            return topic, set(kinds_elsewhere(self._admission.state.tables, topic))
+        retries, holders = retry_topic(group), set[str]()
+        with trio.move_on_after(TIMEOUT_S):
+            holders = {queues.brokerName for queues in (await self._owners.route(retries, 0)).queueDatas}
+        return retries, holders - {self._name}
 
     @route(RequestCode.CHECK_LITE_BINDING, pool="query", right=CONSUME)  # a pool in which nothing waits for this check
     async def answer(self, request: Request) -> bytes:
