@@ -112,7 +112,7 @@ class GroupAdmin(Component):
     async def put(self, request: Request) -> bytes:
         """Create or update a consumer group."""
         config = SubscriptionGroupConfig.from_json(request.command.body)
-        await self._validate(config)
+        await self._validate(config, request)
         if CLUSTER_WIDE in request.ext:
             ops = shared_groups.edit_ops(self._admission, config, request.ext[CLUSTER_WIDE].split(","))
         else:
@@ -129,15 +129,18 @@ class GroupAdmin(Component):
                 ResponseCode.INVALID_PARAMETER, "the request body contains no consumer group (groupConfigList)"
             )
         for config in wanted:
-            await self._validate(config)
+            await self._validate(config, request)
         for config in wanted:
             await self._admission.apply(config_ops(self._admission, config))
         return request.success()
 
-    async def _validate(self, config: SubscriptionGroupConfig) -> None:
-        """Raise `Refused` for invalid settings. A restore sends no plus sign, and copies each binding as it was."""
+    async def _validate(self, config: SubscriptionGroupConfig, request: Request) -> None:
+        """Raise `Refused` for invalid settings. A restore copies each replica group's binding as it was."""
         check_config(config)
-        if parent := config.attributes.get(f"+{BIND_TOPIC}"):
+        parent = config.attributes.get(f"+{BIND_TOPIC}")
+        if CLUSTER_WIDE in request.ext:
+            parent = parent or config.attributes.get(BIND_TOPIC)
+        if parent:
             await self._bindings.require_consent(config.groupName, parent)
 
     @route(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, needs=Needs.NOTHING, right=LOGIN)

@@ -333,3 +333,6 @@ async def test_a_refused_binding_to_a_plain_topic_is_made_nowhere(cluster, mq):
         with pytest.raises(TrimqError, match="already consumes"):
             await mq.admin.update_group("web", settings={"attributes": {"lite.bind.topic": topic}}, broker="broker-a")
     assert parents_of(cluster, "web") == set()
+    await mq.admin.delete_topic("%RETRY%web")
+    with pytest.raises(TrimqError, match="already consumes"):
+        await mq.admin.update_group("web", settings={"attributes": {"lite.bind.topic": "plain"}}, broker="broker-a")

@@ -780,7 +780,7 @@ async def _change_group(
     known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
     edits = wanted.get("attributes", {})  # in a request, attributes are edits
     if isinstance(edits, Mapping):
-        edits = {name if name.startswith(("+", "-")) else f"+{name}": value for name, value in edits.items()}
+        edits = {name if str(name).startswith(("+", "-")) else f"+{name}": value for name, value in edits.items()}
     body = encode_body({**known, **wanted, "attributes": edits})
     ext = scope(broker, ",".join(["groupName", *wanted]))
     await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, ext, body)

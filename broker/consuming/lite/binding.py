@@ -45,8 +45,7 @@ class BindingChecks(Component):
         """Raise `Refused` if another replica group refuses a new binding. One that does not respond cannot object."""
         if bound_topic(self._admission.view.group(group)) or self._owners.lacks_account():
             return
-        routed, others = await self._whom_to_ask(group, topic)
-        if not others:
+        if not (others := await self._whom_to_ask(group, topic)):
             return
         self._check(group, topic)
         header = LiteBindingHeader(consumer_group=group, topic=topic)
@@ -55,7 +54,7 @@ class BindingChecks(Component):
 
         async def ask(replica_group: str) -> None:
             with trio.move_on_after(TIMEOUT_S), suppress(Refused):
-                response = await self._owners.request(routed, replica_group, command)
+                response = await self._owners.request(others[replica_group], replica_group, command)
                 if response.code == ResponseCode.INVALID_PARAMETER:
                     objections.append(response.remark)
 
@@ -69,17 +68,19 @@ class BindingChecks(Component):
         if objections:
             raise Refused(ResponseCode.INVALID_PARAMETER, min(objections))
 
-    async def _whom_to_ask(self, group: str, topic: str) -> tuple[str, set[str]]:
-        """Return the other replica groups that may object, and first the topic whose route has their addresses.
+    async def _whom_to_ask(self, group: str, topic: str) -> dict[str, str]:
+        """Return the other replica groups that may object, each with a topic whose route has its addresses.
 
-        An admin may name a topic that is not a parent yet. Then they are those that have the consumer group.
+        A group may read ordinary topics where its parent has no queues. But an admin may name a topic that is not a
+        parent yet, and so could get queues anywhere.
         """
-        if not no_lite_topics(topic, self._admission.view.topic(topic.encode())):
-            return topic, set(kinds_elsewhere(self._admission.state.tables, topic))
-        retries, holders = retry_topic(group), set[str]()
-        with trio.move_on_after(TIMEOUT_S):
-            holders = {queues.brokerName for queues in (await self._owners.route(retries, 0)).queueDatas}
-        return retries, holders - {self._name}
+        others = dict.fromkeys(kinds_elsewhere(self._admission.state.tables, topic), topic)
+        if no_lite_topics(topic, self._admission.view.topic(topic.encode())):
+            with trio.move_on_after(TIMEOUT_S):
+                for name in topic, retry_topic(group):
+                    others |= {queues.brokerName: name for queues in (await self._owners.route(name, 0)).queueDatas}
+        others.pop(self._name, None)
+        return others
 
     @route(RequestCode.CHECK_LITE_BINDING, pool="query", right=CONSUME)  # a pool in which nothing waits for this check
     async def answer(self, request: Request) -> bytes:
