@@ -27,6 +27,7 @@ from tests.sim.world import CLIENT_IP, SimNode, World
 __all__ = ["Nemesis"]
 
 LASTS_S = (0.2, 1.0, 3.0)
+ROOMY_BYTES = 1 << 40
 REPLACED_WITHIN_S = 90.0
 """Time after healing within which a node replacement must complete."""
 
@@ -100,6 +101,9 @@ class Nemesis:
         world = self.world
         world.trace("heal")
         self._healed = True
+        for node in world.nodes:
+            for disk in node.disks.values():
+                disk.capacity = ROOMY_BYTES
         await world.heal()
         await world.until(lambda: not self._replacing, REPLACED_WITHIN_S)
 
@@ -405,7 +409,7 @@ class Nemesis:
 
         async def room() -> None:
             await trio.sleep(lasts)
-            disk.capacity = 1 << 40
+            disk.capacity = ROOMY_BYTES
 
         self.world.nursery.start_soon(room)
 
