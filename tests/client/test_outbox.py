@@ -186,6 +186,8 @@ def test_messages_that_no_broker_takes_are_refused_in_the_transaction(tmp_path: 
         outbox.create(db)
         with pytest.raises(BadRequest, match="is reserved"):
             outbox.put(db, trimq.Message(topic="t", body=b"", properties={"TAGS": "x"}))
+        with pytest.raises(BadRequest, match="expected a Message, got dict"):
+            outbox.put(db, {"order": 1})
 
 
 def test_a_row_that_one_group_does_not_take_goes_to_another(tmp_path: Path) -> None:

@@ -109,6 +109,10 @@ async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are o
 
 def _encode_fields(message: Message) -> str:
     """Validate a message and return all but its topic and body as JSON."""
+    if not isinstance(message, Message):
+        raise BadRequest(
+            f"expected a Message, got {type(message).__name__}", advice="pass trimq.Message(topic=..., body=...)"
+        )
     prepare(message, COMPRESS_OVER, once=True)  # validate now, while the caller can still handle the error
     check_topic(message.topic)
     if message.idempotency_key is not None:
