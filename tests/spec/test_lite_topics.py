@@ -3,6 +3,7 @@
 import json
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ import trimq
 from broker.metadata.lite import bound_topic
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
+from trimq.admin.doctor import examine_with
 from trimq.backup.cluster import set_offsets
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -336,3 +338,42 @@ async def test_a_refused_binding_to_a_plain_topic_is_made_nowhere(cluster, mq):
     await mq.admin.delete_topic("%RETRY%web")
     with pytest.raises(TrimqError, match="already consumes"):
         await mq.admin.update_group("web", settings={"attributes": {"lite.bind.topic": "plain"}}, broker="broker-a")
+
+
+@simulated()
+async def test_doctor_reports_a_binding_to_which_a_replica_group_did_not_object_in_time(cluster, mq):
+    async def splits():
+        findings = await examine_with(mq.admin.session, SimClock())
+        return {each.what.split()[0]: each.seen for each in findings if "only some" in each.what}
+
+    await mq.admin.create_topic("plain", queues=1, groups=["broker-b"])
+    await mq.admin.create_topic("rooms", queues=1, groups=["broker-b"], lite=True)
+    await mq.admin.create_topic("local", queues=1, groups=["broker-a"], lite=True)
+    await trio.sleep(1)
+    (receipt,) = await send(mq, "b1")
+    assert receipt.queue.group == "broker-b"
+    async with mq.pop("chat", group="retried", start=trimq.Start.FIRST) as consumer:
+        await (await anext(consumer)).retry()
+        await (await anext(consumer)).ack()
+    for consumer in (
+        mq.pop("plain", group="mixed"),
+        mq.pop("plain", group="apart"),
+        mq.lite("rooms", group="twice"),
+        mq.lite("chat", group="sound"),
+    ):
+        async with consumer as opened:
+            await opened.receive(wait=0.5)
+    assert await splits() == {}
+
+    parents = {"retried": "chat", "mixed": "chat", "twice": "chat", "apart": "local", "new": "chat"}
+    with patch("broker.consuming.lite.binding.TIMEOUT_S", 0):
+        for group, parent in parents.items():
+            await admin(cluster, f"updateSubGroup -g {group} -b broker-a --attributes +lite.bind.topic={parent}")
+    assert await splits() == {
+        "retried": "it reads the lite topics of chat in broker-a, but chat as an ordinary topic in broker-b",
+        "mixed": "it reads the lite topics of chat in broker-a, but plain as an ordinary topic in broker-b",
+        "twice": "it reads the lite topics of chat in broker-a, but those of rooms in broker-b",
+    }
+    for group in "retried", "mixed", "twice":
+        await mq.admin.delete_group(group)
+    assert await splits() == {}

@@ -13,6 +13,7 @@ from trimq.admin.session import Session, if_supported, in_parallel
 from trimq.admin.topics import topic_table
 from trimq.errors import BrokerError
 from trimq.message.lite import BIND_TOPIC
+from trimq.message.names import retry_topic
 from trimq.remoting.catalog import merge_catalog, read_catalog
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.base import decode_body
@@ -33,6 +34,7 @@ __all__ = [
     "merge_at",
     "problems_at",
     "read_catalogs",
+    "split_bindings",
     "summary",
     "topic_tables",
     "unshared",
@@ -181,6 +183,40 @@ def _unbound(entry: CatalogEntry) -> CatalogEntry:
         return entry
     attributes = {name: value for name, value in entry.value.get("attributes", {}).items() if name != BIND_TOPIC}
     return structs.replace(entry, value={**entry.value, "attributes": attributes})
+
+
+def split_bindings(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable]) -> dict[str, str]:
+    """Return the consumer groups that can read only part of a topic because of a binding, each with the evidence.
+
+    A replica group that was unavailable could not object to the binding, and refuses the lite consumers later.
+    """
+    parents: dict[tuple[str, str], str] = {}
+    subscribed: dict[tuple[str, str], set[str]] = {}
+    for replica_group, entries in catalogs.items():
+        for entry in entries:
+            if entry.value is None:
+                continue
+            if entry.kind == SUBSCRIPTION:
+                subscribed.setdefault((entry.name, replica_group), set()).add(entry.topic)
+            elif entry.kind == CONSUMER_GROUP and (parent := entry.value.get("attributes", {}).get(BIND_TOPIC)):
+                parents[entry.name, replica_group] = parent
+
+    def obstacles(group: str, parent: str, replica_group: str) -> set[str]:
+        """Return the topics because of which a replica group refuses this binding."""
+        if bound := parents.get((group, replica_group)):
+            return {bound} - {parent}
+        if retry_topic(group, parent) in topics[replica_group].topicConfigTable:
+            return {parent}
+        return subscribed.get((group, replica_group), set()) - {parent}
+
+    found: dict[str, str] = {}
+    for (group, here), parent in sorted(parents.items()):
+        for there in sorted(catalogs):
+            for topic in sorted(obstacles(group, parent, there)):
+                if _has_queues(topics[there], parent) or _has_queues(topics[here], topic):
+                    use = f"those of {topic}" if (group, there) in parents else f"{topic} as an ordinary topic"
+                    found.setdefault(group, f"it reads the lite topics of {parent} in {here}, but {use} in {there}")
+    return found
 
 
 async def problems_at(session: Session, address: str) -> dict[str, str]:

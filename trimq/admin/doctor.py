@@ -10,6 +10,7 @@ import ipaddress
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from shlex import quote
 
 import anyio
 
@@ -21,6 +22,7 @@ from trimq.admin.catalog import (
     kind_conflicts,
     problems_at,
     read_catalogs,
+    split_bindings,
     topic_tables,
 )
 from trimq.admin.consumer_checks import of_consumer_groups, of_consumers, of_dead_letters, of_member
@@ -239,6 +241,12 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
         )
         for topic, kinds in kind_conflicts(topics).items()
     ]
+    for group, seen in split_bindings(catalogs, topics).items():
+        advice = (
+            "give each of these uses a new consumer group that starts before the oldest unprocessed message, then run "
+            f"trimq group delete {quote(group)}"
+        )
+        found.append(Finding(f"{group} receives only some of its messages", seen, advice))
     for group, table in topics.items():
         if reopened := ", ".join(reopened_topics(table, cluster, group)[:NAMED_MAX]):
             seen = "these messages will be lost if the replica group is removed"
