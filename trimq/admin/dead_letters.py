@@ -41,7 +41,7 @@ from trimq.admin.topics import (
     topic_table,
     unreadable_queues,
 )
-from trimq.client.connection import Instance
+from trimq.client.connection import Instance, unacknowledged
 from trimq.client.encoding import prepare_stored
 from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms
 from trimq.client.options import ProducerOptions, PullOptions
@@ -49,7 +49,7 @@ from trimq.client.producer import Producer, open_producer
 from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
 from trimq.client.requests import BrokerApi
 from trimq.client.retries import get_policy
-from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
+from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, SendUnknown, TrimqError
 from trimq.logs import library_log
 from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
@@ -507,7 +507,10 @@ class DeadLetters:
             await self._create_redrive_group(name)
         prepared = [await self._outgoing(*each, retry_queues) for each in letters]
         sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, TrimqError)))
-        receipts = [each if isinstance(each, TrimqError) else next(sent) for each in prepared]
+        receipts = [
+            each if isinstance(each, TrimqError) else self._confirmed(next(sent), letter)
+            for (letter, _), each in zip(letters, prepared, strict=True)
+        ]
         reached: dict[Queue, int] = {}
         out_of_order: dict[Queue, list[int]] = {}
         results: list[Redriven] = []
@@ -527,6 +530,15 @@ class DeadLetters:
             if await redrive_marks(self._session, self.group, queue, offsets) is None:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
+
+    def _confirmed(self, sent: Receipt | TrimqError, letter: DeadLetterMessage) -> Receipt | TrimqError:
+        """Turn a receipt into an error if a promotion could lose the copy, but not the letter's mark."""
+        if isinstance(sent, TrimqError) or not self._instance.is_unconfirmed(sent.status, sent.queue):
+            return sent
+        if self._instance.routes.owner(sent.queue) == letter.queue.group:
+            return sent  # the mark follows it in the same log
+        advice = "run trimq doctor; the letter is not marked, so the next redrive sends it again"
+        return SendUnknown(unacknowledged(sent.status, sent.id).message, id=sent.id, advice=advice)
 
     async def _outgoing(
         self, letter: DeadLetterMessage, sent: DeadLetterMessage, retry_queues: RetryQueues | None
