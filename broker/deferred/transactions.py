@@ -234,6 +234,23 @@ def shown(half: Record, check: int) -> bytes:
     )
 
 
+def _ids(half: Record) -> tuple[str, str]:
+    """Return a half message's unique id, or "", and its offset id."""
+    unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
+    return unique, offset_message_id(half.store_host, half.position)
+
+
+def _names_another(header: EndTransactionHeader, half: Record) -> bool:
+    """Return whether a request is for a lost half message, whose place this one has taken.
+
+    Only an id that is given in both fields counts, because clients differ in what else they put there.
+    """
+    unique = properties.get(half.properties, b"UNIQ_KEY")
+    if not unique or not header.msg_id or header.msg_id != header.transaction_id:
+        return False
+    return header.msg_id != unique.decode(errors="replace") and header.msg_id not in _ids(half)
+
+
 def _real_topic(half: Record) -> str:
     return (properties.get(half.properties, b"REAL_TOPIC") or b"").decode()
 
@@ -614,8 +631,7 @@ class TransactionProcessor(Component):
         half = await self._read(position)
         if half is None or half.topic != HALF_TOPIC.encode():
             return "", ()
-        unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
-        return _real_topic(half), (unique, offset_message_id(half.store_host, half.position))
+        return _real_topic(half), _ids(half)
 
     async def _half(self, header: EndTransactionHeader) -> Record:
         if header.commit_log_offset >= self._replicator.visible():
@@ -651,6 +667,11 @@ class TransactionProcessor(Component):
                 ResponseCode.SYSTEM_ERROR,
                 f"the half message at position {half.position} has queue offset {half.queue_offset},"
                 f" not {header.tran_state_table_offset}",
+            )
+        if _names_another(header, half):
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR,
+                f"the half message at position {half.position} has another id: the log has lost this transaction",
             )
         immunity = properties.get(half.properties, IMMUNITY.encode())
         if immunity and immunity.isdigit() and not header.from_transaction_check:

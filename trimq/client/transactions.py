@@ -18,7 +18,7 @@ from typing import NoReturn, Self, TypeAlias
 import anyio
 
 from trimq.client.callbacks import as_async, report_failure, report_recovery
-from trimq.client.connection import Instance, refusal
+from trimq.client.connection import Instance, refusal, unacknowledged
 from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
 from trimq.errors import BadRequest, NoRoute, NotStored, ProtocolError, SendUnknown, TrimqError
@@ -31,11 +31,14 @@ from trimq.message.retry import Failure
 from trimq.wire.codes import STORED_CODES, RequestCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader
-from trimq.wire.reasons import Reason
+from trimq.wire.reasons import Reason, reason_of
 
 __all__ = ["Checker", "Checks", "Outcome", "Transaction"]
 
 log = library_log(__name__)
+
+CONFIRM_AGAIN_S = 0.5
+"""The pause before a commit that a master has stored without its slaves is repeated."""
 
 CHECK_BYTES_MAX = 64 << 20
 """The memory for running and waiting checks. Further ones are dropped, and the broker sends them again later."""
@@ -159,7 +162,7 @@ class Transaction:
         half = self._decide(outcome)
         try:
             group = await self._find_group(half)
-            response = await end_half(self._instance, group, self._producer_group, half, outcome)
+            response = await self._end_confirmed(group, half, outcome)
         except TrimqError as error:
             has_ended = error.reason == Reason.ALREADY_ENDED
             if has_ended and outcome is Outcome.COMMIT:
@@ -184,6 +187,18 @@ class Transaction:
             offset, status = int(ext["queueOffset"]), SendStatus(response.code)
             offset_id, handle = ext.get("msgId", ""), ext.get("recallHandle", "")
             self.receipt = Receipt(self.id, queue, offset, status, duplicate, at, offset_id, recall_handle=handle)
+
+    async def _end_confirmed(self, group: str, half: Receipt, outcome: Outcome) -> Command:
+        """Like `end_half`, but repeat a commit until it is replicated as configured, for the default timeout."""
+        instance = self._instance
+        deadline = anyio.current_time() + instance.default_timeout
+        while True:
+            response = await end_half(instance, group, self._producer_group, half, outcome)
+            if outcome is not Outcome.COMMIT or reason_of(response) != Reason.UNCONFIRMED:
+                return response
+            if anyio.current_time() + CONFIRM_AGAIN_S >= min(deadline, anyio.current_effective_deadline()):
+                raise unacknowledged(response.code, half.id)
+            await anyio.sleep(CONFIRM_AGAIN_S)
 
     async def _find_group(self, half: Receipt) -> str:
         """Return the replica group that takes a half message's outcome. Raises `NoRoute`."""
