@@ -53,6 +53,7 @@ from broker.consuming.consumers import ConsumerProcessor
 from broker.consuming.cursor import Cursors
 from broker.consuming.delayed_retries import DelayedRetryCounts
 from broker.consuming.deleted_retries import DeletedRetries
+from broker.consuming.epochs import Epochs
 from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
 from broker.consuming.keeping import Keeping
@@ -505,6 +506,7 @@ class Wiring:
 
         holds = add(HoldTable(total_max=config.held_pulls_max))
         redirect = Redirect(config, state, replicator, self.env.memory_bytes)
+        epochs = Epochs(admission, replicator, store)
         pulls = add(
             PullProcessor(
                 config,
@@ -520,6 +522,7 @@ class Wiring:
                 pools.disk,
                 pools.remote,
                 redirect,
+                epochs,
             )
         )
         add(LongPolling(holds, pulls.resume))
@@ -585,6 +588,7 @@ class Wiring:
             subscriptions,
             cursors,
             lambda: store.log.lineage,
+            epochs,
         )
         return _Consuming(
             members=members,
@@ -632,6 +636,7 @@ class Wiring:
                     statistics,
                     rng,
                     delays,
+                    epochs,
                 )
             ),
         )

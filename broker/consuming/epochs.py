@@ -3,15 +3,21 @@
 The log's *epoch* is the last term that began with a possible loss: a promotion, a power loss under asynchronous flush,
 or a forced recovery. trimq's client sends the epoch in which it reached its offset. If the queue ended before that
 offset when the next epoch began, other messages have taken those offsets, and the reader must go back.
+
+A retry or dead letter can be lost while its original survives. So a master's response to a send-back has a *stamp* of
+its log and epoch, which the consumer sends with its progress until that is replicated.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_7, Op
 from broker.metadata.row_kinds import EPOCHS
+from broker.metadata.tables import Tables
+from broker.replication.base import Shortfall
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
 from broker.topics.queue import Queue
@@ -20,6 +26,11 @@ from trimq.message.record import iter_records
 __all__ = ["Epochs"]
 
 EPOCHS_KEPT: Final = 32
+
+
+def _latest(tables: Tables) -> int:
+    known = tables.rows.single(EPOCHS)
+    return known[-1][0] if known else 0
 
 
 class Epochs:
@@ -32,15 +43,32 @@ class Epochs:
     def _first_ops(self) -> list[Op]:
         tables, term = self._admission.view.tables, max(self._replicator.lost_tail, self._replicator.accepted_loss)
         known = tables.rows.single(EPOCHS) or ()
-        if term <= (known[-1][0] if known else 0) or tables.settings.feature_level < LEVEL_7:
+        if term <= _latest(tables) or tables.settings.feature_level < LEVEL_7:
             return []
         return [EPOCHS.put((*known, (term, self._store.log.last.end, self._admission.log_time()))[-EPOCHS_KEPT:])]
 
     @property
     def current(self) -> int:
         """The epoch of what this replica serves."""
-        known = self._admission.state.rows.single(EPOCHS)
-        return known[-1][0] if known else 0
+        return _latest(self._admission.state.tables)
+
+    def stamp(self) -> str:
+        """Return the stamp of what this leader admits now, or "" if no hold will need one."""
+        if self._replicator.strategy == "raft" or self._admission.view.tables.settings.feature_level < LEVEL_7:
+            return ""
+        return self._current_stamp()
+
+    def _current_stamp(self) -> str:
+        return f"{self._store.log.lineage:x}:{_latest(self._admission.view.tables)}"
+
+    def is_past(self, stamp: str) -> bool:
+        """Return whether a stamp is from an earlier epoch of this log."""
+        return stamp.startswith(f"{self._store.log.lineage:x}:") and stamp != self._current_stamp()
+
+    def watch_replication(self) -> Callable[[], bool]:
+        """Return a function that tells whether the log's present entries are flushed and replicated as configured."""
+        position = self._store.log.last.end - 1
+        return lambda: self._replicator.proposals.shortfall(position) in (Shortfall.NONE, Shortfall.NO_SLAVES)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

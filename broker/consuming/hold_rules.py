@@ -3,7 +3,7 @@
 - A *take* is refused while the holder is alive, or an ordered pop has a message. One that finds a holder which left
   without a release is a crash.
 - A *keep* stores the holder's offset and progress, unless the group was reset or the log has lost what the holder
-  read. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
+  read or sent back. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
 - A *release* stores the same, and frees the queue.
 - A change that arrives after its consumer's release or refusal does not acquire the queue, since nobody would read it.
   Only the leader that has seen the release or refusal can tell.
@@ -39,6 +39,8 @@ class QueueFacts(NamedTuple):
     """Whether the requester may commit a lower offset: it made the latest pull, and no release came after that."""
     is_overtaken: bool
     """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
+    may_lack_copies: bool
+    """Whether the log may have lost the retry or dead letter of a message that the change lists as finished."""
 
 
 class Decision(NamedTuple):
@@ -129,7 +131,9 @@ def reached_by(hold: Hold | HoldChange) -> int:
 
 def _is_outdated(change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:
     """Return whether the progress is from before a reset, or from a part of the log that is lost."""
-    if reached_by(change) > facts.end or (facts.committed is not None and facts.committed < change.confirmed):
+    if facts.may_lack_copies or reached_by(change) > facts.end:
+        return True
+    if facts.committed is not None and facts.committed < change.confirmed:
         return True
     if change.resets is None:
         return facts.fenced

@@ -32,6 +32,7 @@ from trimq.wire.command import FLAG_ONEWAY, Command, encode
 if TYPE_CHECKING:
     from broker.consuming.consumer_groups import GroupMembers
     from broker.consuming.cursor import Cursors
+    from broker.consuming.epochs import Epochs
     from broker.consuming.leaderless import Leaderless
     from broker.consuming.offsets import OffsetCommits
     from broker.consuming.pending_offsets import PendingCollector
@@ -97,6 +98,7 @@ class QueueHolds(Component):
         subscriptions: SubscriptionRegistry,
         cursors: Cursors,
         lineage: Callable[[], int],
+        epochs: Epochs,
     ) -> None:
         self._admission = admission
         self._replicator = replicator
@@ -108,6 +110,7 @@ class QueueHolds(Component):
         self._subscriptions = subscriptions
         self._cursors = cursors
         self._lineage = lineage
+        self._epochs = epochs
         self._wishes: dict[tuple[int, int], _Wish] = {}
         """By consumer group id and queue key, in the order in which they were last asked for."""
         self._ended: OrderedDict[tuple[int, int, str], int] = OrderedDict()
@@ -131,10 +134,14 @@ class QueueHolds(Component):
         await self._pending.complete()
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
+        is_replicated = self._epochs.watch_replication()
         try:
-            return await self._change(body, request)
+            results = await self._change(body, request)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
+        if any(change.stamps for change in body.changes) and is_replicated():
+            return [replace(result, replicated=True) for result in results]
+        return results
 
     async def _change(self, body: HoldRequest, request: Request) -> list[HoldResult]:
         peer = request.ext.get("origin") or request.reply.peer
@@ -167,7 +174,9 @@ class QueueHolds(Component):
             facts = self._facts(body, change, (gid, key), peer)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)
-            if decision.result.status == "released":
+            if decision.result.status == "moved":
+                self._commits.lost_tail.allow(place, peer)
+            elif decision.result.status == "released":
                 self._commits.released(place)
                 self._cursors.wake(gid, key)  # a pop is served after this entry is in the view
             self._note_end((gid, key, body.token), change, decision)
@@ -221,6 +230,7 @@ class QueueHolds(Component):
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
+            may_lack_copies=any(map(self._epochs.is_past, change.stamps)),
         )
 
     def _ops(

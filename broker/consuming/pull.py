@@ -152,6 +152,7 @@ class PullProcessor(Component):
         disk: WorkerPool,
         remote: WorkerPool,
         redirect: Redirect,
+        epochs: Epochs,
     ) -> None:
         self._config = config
         self._state = state
@@ -166,7 +167,7 @@ class PullProcessor(Component):
         self._holds = holds
         self._disk = disk
         self._remote = remote
-        self._epochs = Epochs(admission, replicator, store)
+        self._epochs = epochs
         self._filters = FilterCache()
         self._lines: dict[ReplyTo, deque[tuple[HeldPull, bool]]] = {}
         """The queued pulls of clients that have not read their earlier responses."""

@@ -17,6 +17,7 @@ from broker.accounts import SUB
 from broker.auth.rights import use_group
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.epochs import Epochs
 from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.deferred.delay_routing import DelayRouter
 from broker.deferred.quarantine import log_quarantined
@@ -89,6 +90,7 @@ class SendBackProcessor(Component):
         statistics: Statistics,
         rng: random.Random,
         delays: DelayRouter,
+        epochs: Epochs,
     ) -> None:
         self._config = config
         self._store = store
@@ -103,6 +105,7 @@ class SendBackProcessor(Component):
         self._statistics = statistics
         self._rng = rng
         self._delays = delays
+        self._epochs = epochs
         self._requests = Counter[int]()
         """The number of requests with an id in this term, by consumer group id."""
 
@@ -163,10 +166,11 @@ class SendBackProcessor(Component):
         if isinstance(state, Dead) and (cursor := self._cursor_of(header, record)) is not None:
             self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
             return None
-        row = info.gid, header.request_id
+        row, stamp = (info.gid, header.request_id), self._epochs.stamp() if header.request_id else ""
+        response = request.success(SendBackResponse(stamp=stamp).to_ext() if stamp else {})
         if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, row) is not None:
             await self._admission.settle()
-            return request.success()
+            return response
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
@@ -174,7 +178,7 @@ class SendBackProcessor(Component):
         if header.request_id and self._cursors.has_states:
             self._forget_old_requests(info.gid)
             message.mark = lambda *_: SENT_BACK.put(row, self._admission.log_time())
-        self._admission.sends.put(message, request.later(request.success()))
+        self._admission.sends.put(message, request.later(response))
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None

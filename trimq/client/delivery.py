@@ -38,6 +38,7 @@ from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.properties import RETRIED_DLQ
 from trimq.message.retry import DELAY_MAX_S, UNACKNOWLEDGED_LAST, Failure, RetryPolicy
 from trimq.wire.body.holds import Delay
+from trimq.wire.headers.send import SendBackResponse
 
 __all__ = ["HandlerQueue"]
 
@@ -477,7 +478,12 @@ class HandlerQueue:
         await self._send_patiently(lease, message, send, due=None)
 
     async def _send_patiently(
-        self, lease: QueueLease, message: Received, send: Callable[[], Awaitable[object]], *, due: float | None
+        self,
+        lease: QueueLease,
+        message: Received,
+        send: Callable[[], Awaitable[SendBackResponse]],
+        *,
+        due: float | None,
     ) -> None:
         """Send a retry that is `due` at a time, or a dead letter. If that fails, repeat it in the background.
 
@@ -490,7 +496,7 @@ class HandlerQueue:
             """Return False if it must be repeated."""
             nonlocal is_unconfirmed, warned
             try:
-                await send()
+                response = await send()
             except TrimqError as error:
                 facts = {"id": message.id, "error": error}
                 is_unconfirmed |= error._is_unconfirmed
@@ -502,6 +508,8 @@ class HandlerQueue:
                 log.warning("cannot send message back to the broker, it will be redelivered locally", extra=facts)
                 await self._offer_later(lease, message, max(due - self._now(), REDELIVER_S))
             else:
+                if response.stamp:
+                    lease.stamps[response.stamp] = message.offset
                 lease.finished(message)
                 self._commit_soon()  # after a crash, both the original and its copy would run
             return True

@@ -316,6 +316,7 @@ class Holds:
                 changes[queue] = change
         leases = {queue: self._readers[queue].lease for queue in changes if queue in self._readers}
         doubts = {queue: self._claims[queue].doubts for queue in changes if queue in self._claims}
+        stamps = {queue: dict(lease.stamps) for queue, lease in leases.items() if lease.stamps}
         failures: dict[Queue, TrimqError] = {}
         statuses: dict[Queue, str] = {}
 
@@ -327,12 +328,16 @@ class Holds:
                 failures[queue] = outcome
             elif change.action == "keep" and leases[queue].process.dropped:
                 return  # the reader has moved or ended since
+            elif outcome is None and change.stamps:  # a slave would accept the offset, although it may lack the copies
+                failures[queue] = Busy(f"{queue.group} has not confirmed that the latest retries are replicated")
             elif outcome is None or outcome.status == "missing" or outcome.holder == self._instance.client_id:
                 self._not_held(queue, change, outcome)
                 if change.offset is not None:
                     plain[queue] = change.offset
             elif change.action == "keep":
                 self._kept(queue, change, outcome, doubts[queue])
+                if outcome.replicated and outcome.status == "held" and leases[queue].stamps == stamps.get(queue):
+                    leases[queue].stamps.clear()
             elif self._releases.get(queue) is change:
                 del self._releases[queue]
 
@@ -368,6 +373,7 @@ class Holds:
             confirmed=claim.confirmed,
             offset=offset,
             progress=progress,
+            stamps=tuple(reader.lease.stamps),
         )
         return claim.sent
 
@@ -379,7 +385,7 @@ class Holds:
         if result.status == "refused":
             del self._claims[queue]
             self._lost(queue)
-        elif result.status == "moved" and change.resets is None and result.offset == corrected_to:
+        elif result.status == "moved" and change.resets is None and result.offset == corrected_to and not change.stamps:
             self._follow(queue, change, result)  # the reader has started there, and its handlers may be running
             self.check_soon([queue])
         elif result.status == "moved":
@@ -419,13 +425,16 @@ class Holds:
                 confirmed=claim.confirmed,
                 offset=reader.process.commit_offset,
                 progress=replace(reader.lease.progress(), window=0, running=None),
+                stamps=tuple(reader.lease.stamps),
             )
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
 
     async def commit_unreleased(self) -> None:
         """Commit the offsets of the releases that failed. Without a leader, a replica keeps them for the next one."""
         releases = [(queue, change) for queue, change in self._releases.items() if self._is_recent(queue)]
-        await self.offsets.flush({queue: change.offset for queue, change in releases if change.offset is not None})
+        await self.offsets.flush(
+            {queue: change.offset for queue, change in releases if change.offset is not None and not change.stamps}
+        )
 
     # Requests
 

@@ -173,7 +173,7 @@ class Lease:
         if not self._has_dead_letter:
             # Use the replica group that delivered it, because the route's owner of a logical queue may be stale.
             popped = replace(message, queue=Queue(message.queue.topic, self.group, message.queue.id))
-            self.done = await retries.dead_letter(popped, cause, (self.stored_in, self.handle))
+            self.done = (await retries.dead_letter(popped, cause, (self.stored_in, self.handle))).acknowledged
             self._has_dead_letter = True
 
     async def _change(self, seconds: float, *, event: str = "") -> bool:

@@ -200,7 +200,8 @@ class QueueLease:
     """
 
     __slots__ = (
-        "cancelled", "history", "leaving", "parked", "process", "reader", "sink", "successors", "unstored", "waits",
+        "cancelled", "history", "leaving", "parked", "process", "reader", "sink", "stamps", "successors", "unstored",
+        "waits",
     )  # fmt: skip
 
     def __init__(self, sink: Sink, reader: Reader, offset: int, history: QueueHistory | None = None) -> None:
@@ -220,6 +221,8 @@ class QueueLease:
         """The messages whose turn has come while the reader was probing."""
         self.unstored = 0
         """The number of its retries and dead letters that are being stored."""
+        self.stamps: dict[str, int] = {}
+        """The stamps of those that are not known to be replicated, each with the offset of the latest one."""
 
     @property
     def consumer_group(self) -> str:
@@ -492,9 +495,10 @@ class Reader:
             elif is_restart:
                 self._begin_at(pulled.next_offset, None)
             else:  # the log has lost its tail, but unfinished messages may have survived
-                end = pulled.next_offset
+                end, stamps = pulled.next_offset, self.lease.stamps
                 finished = tuple((low, min(high, end)) for low, high in self.lease.progress().finished if low < end)
                 self._begin_at(min(end, self.process.commit_offset), QueueHistory(QueueProgress(finished=finished)))
+                self.lease.stamps = dict(stamps)
             self._moved()
             return
         self.uid = self.uid or pulled.uid

@@ -422,12 +422,11 @@ class BrokerApi:
         request_id: int = 0,
         delay_ms: int = -1,
         offset: int = 0,
-    ) -> bool:
+    ) -> SendBackResponse:
         """Send a failed message back to the broker.
 
         `level` is the delay level of the retry. 0 applies the retry policy, and a negative value dead-letters the
-        message. `popped` is the topic under which a popped message is acknowledged, and its handle. Return whether the
-        broker has ended that lease too.
+        message. `popped` is the topic under which a popped message is acknowledged, and its handle.
         """
         group = await self._owner(queue)
         header = SendBackHeader(
@@ -450,7 +449,7 @@ class BrokerApi:
             bname=group,
         )
         response = await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())
-        return SendBackResponse.from_ext(response.ext).acknowledged
+        return SendBackResponse.from_ext(response.ext)
 
     async def send_dead_letter(self, consumer_group: str, message: Received, cause: Failure) -> None:
         """Store a dead letter from the client's copy, as a retry that has no attempts left."""

@@ -25,6 +25,7 @@ from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.retry import retry_max_times
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.headers.send import SendBackResponse
 from trimq.wire.reasons import Reason
 
 __all__ = ["Retries", "after_last_attempt", "get_policy", "own_limit"]
@@ -119,27 +120,27 @@ class Retries:
 
     async def send_back(
         self, message: Received, policy: RetryPolicy, after: timedelta | None, cause: Failure, request_id: int
-    ) -> None:
+    ) -> SendBackResponse:
         """Have the broker redeliver a message after this delay, or else by the group's policy."""
         level, delay_ms = (0, -1) if after is None else (delay_level(after), round(after.total_seconds() * 1000))
-        await self._send(message, level, retry_max_times(policy), cause, None, request_id, delay_ms)
+        return await self._send(message, level, retry_max_times(policy), cause, None, request_id, delay_ms)
 
     async def dead_letter(
         self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None, request_id: int = 0
-    ) -> bool:
-        """Store a message's dead letter. See `BrokerApi.send_back` for `popped` and the result."""
+    ) -> SendBackResponse:
+        """Store a message's dead letter. See `BrokerApi.send_back` for `popped`."""
         try:
-            is_acknowledged = await self._send(message, _DEAD_LETTER, None, cause, popped, request_id)
+            response = await self._send(message, _DEAD_LETTER, None, cause, popped, request_id)
         except BrokerError as error:
             if popped is not None or error.reason != Reason.MESSAGE_GONE:
                 raise
             await self._api.send_dead_letter(self._group, message, cause)
-            is_acknowledged = False
+            response = SendBackResponse()
         log.warning(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
         )
-        return is_acknowledged
+        return response
 
     async def _send(
         self,
@@ -150,7 +151,7 @@ class Retries:
         popped: tuple[str, Handle] | None,
         request_id: int,
         delay_ms: int = -1,
-    ) -> bool:
+    ) -> SendBackResponse:
         return await self._api.send_back(
             message.queue,
             self._group,

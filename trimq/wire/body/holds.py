@@ -96,6 +96,8 @@ class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """The offset to commit. None in a take, and in the release of a queue that was never read."""
     progress: QueueProgress = NO_PROGRESS
+    stamps: tuple[_Name, ...] = ()
+    """The stamps of the send-backs on which the progress depends, until a result says that they are replicated."""
 
 
 class HoldRequest(Body, frozen=True, kw_only=True):
@@ -121,6 +123,8 @@ class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """Where to read, after a take or a move. None if QUERY_CONSUMER_OFFSET decides that."""
     progress: QueueProgress = NO_PROGRESS
+    replicated: bool = False
+    """Whether the change's `stamps` are no longer needed."""
 
 
 class HoldResponse(Body, frozen=True, kw_only=True):

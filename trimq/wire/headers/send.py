@@ -192,8 +192,12 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
 class SendBackResponse(Header, frozen=True, kw_only=True):
     """A trimq extension of the response to code 36."""
 
+    quiet = frozenset({"stamp"})
+
     acknowledged: bool = False
     """Whether the lease of `handle` has ended, so that no acknowledgement need follow."""
+    stamp: str = ""
+    """Set if a promotion could lose the copy. See `HoldChange.stamps`."""
 
 
 class AtomicHeader(Header, frozen=True, kw_only=True):

@@ -1,0 +1,163 @@
+"""A master stores a retry, a dead letter, a redrive or a commit without its slave, which is then promoted."""
+
+from collections import Counter
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import stored
+from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
+from trimq import DeadLetter, Message, Outcome, Retry, Start
+from trimq.client.transactions import end_half
+from trimq.errors import BrokerError, SendUnknown
+
+
+async def consume(cluster, handle):
+    async with cluster.connect() as mq, mq.subscribe("pay", group="g", start=Start.FIRST) as consumer:
+        await consumer.run(handle, concurrency=5)
+
+
+@pytest.mark.parametrize("error", [Retry, DeadLetter])
+@pytest.mark.parametrize("case", ["behind a slow one", "before a lost one", "the slave takes commits", "closed"])
+def test_a_failed_message_outlives_its_lost_copy(case, error):
+    @in_pair()
+    async def scenario(cluster, mq):
+        master, slave = await master_and_slave(cluster, mq)
+        is_alone, retried = trio.Event(), []
+
+        async def handle(message):
+            if message.text == "slow":
+                await trio.sleep(40)
+            elif message.attempt > 1:
+                retried.append(message.text)
+            elif message.text == "fails":
+                await is_alone.wait()
+                raise Retry(after=timedelta(seconds=20)) if error is Retry else DeadLetter("declined")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(consume, cluster, handle)
+            await mq.send("pay", "slow" if case == "behind a slow one" else "first")
+            await mq.send("pay", "fails")
+            await trio.sleep(7)
+            await slave.kill()
+            await trio.sleep(4)
+            is_alone.set()
+            if case == "before a lost one":
+                await mq.send("pay", "lost")
+            await trio.sleep(6)
+            await master.kill()
+            await slave.start()
+            await trio.sleep(40 if case in ("the slave takes commits", "closed") else 3)
+            if case != "closed":
+                await mq.admin.promote_master(GROUP, slave.name)
+                await master.start()
+                await trio.sleep(70)
+            nursery.cancel_scope.cancel()
+        if case == "closed":
+            await mq.admin.promote_master(GROUP, slave.name)
+            await master.start()
+            with trio.move_on_after(150):
+                await consume(cluster, handle)
+        assert (await stored(mq, "%DLQ%g") if error is DeadLetter else retried) == ["fails"]
+
+    scenario()
+
+
+@pytest.mark.parametrize("was_away", [False, True])
+def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away):
+    @in_pair()
+    async def scenario(cluster, mq):
+        master, slave = await master_and_slave(cluster, mq)
+        seen = []
+
+        async def handle(message):
+            seen.append(message.text)
+            if message.text == "fails":
+                raise DeadLetter("declined")
+            await trio.sleep(120)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(consume, cluster, handle)
+            await mq.send("pay", "slow")
+            await trio.sleep(6)
+            if was_away:
+                await slave.kill()
+            await mq.send("pay", "fails")
+            await trio.sleep(1)
+            if was_away:
+                await trio.sleep(6)
+                await slave.start()
+                await trio.sleep(30)
+            await slave.kill()
+            await promote(mq, master, slave)
+            await trio.sleep(130)
+            nursery.cancel_scope.cancel()
+        assert seen == ["slow", "fails"]
+
+    scenario()
+
+
+@in_pair()
+async def test_a_commit_waits_for_the_slave(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+
+    async def restart_slave():
+        await trio.sleep(4)
+        await slave.start()
+
+    async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        async with trio.open_nursery() as nursery, producer.transaction(Message.of("pay", "1")):
+            await slave.kill()
+            nursery.start_soon(restart_slave)
+        await trio.sleep(3)
+        second = producer.transaction(Message.of("pay", "2"))
+        await second.begin()
+        await slave.kill()
+        with pytest.raises(SendUnknown, match="SLAVE_NOT_AVAILABLE"):
+            await second.commit()
+        await promote(mq, master, slave)
+        assert await stored(mq, "pay") == ["1"]
+        await second.commit()
+    assert await stored(mq, "pay") == ["1", "2"]
+
+
+@in_pair()
+async def test_a_commit_does_not_end_the_transaction_that_took_its_place(cluster, mq):
+    await master_and_slave(cluster, mq)
+    async with (
+        mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer,
+        producer.transaction(Message.of("pay", "new")) as new,
+    ):
+        lost = replace(new._half, id=Message.of("pay", "lost").id)
+        with pytest.raises(BrokerError, match="has another id"):
+            await end_half(mq.instance, GROUP, "shop", lost, Outcome.COMMIT)
+        await new.rollback()
+    assert await stored(mq, "pay") == []
+
+
+@in_pair(groups=2)
+async def test_a_redrive_leaves_a_letter_open_if_its_copy_may_be_lost(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    await mq.admin.set_strategy("broker-b", "async")
+    await mq.admin.transfer_leader("broker-b", master.name)
+    bodies = [str(number) for number in range(8)]
+
+    async def decline(message):
+        raise DeadLetter("declined")
+
+    async def redrive():
+        async with mq.admin.dead_letters("g") as letters:
+            return [each async for each in letters.redrive(to="topic")]
+
+    for body in bodies:
+        await mq.send("pay", body)
+    with trio.move_on_after(8):
+        await consume(cluster, decline)
+    await slave.kill()
+    await trio.sleep(6)
+    assert any(isinstance(each.error, SendUnknown) for each in await redrive())
+    await promote(mq, master, slave)
+    await redrive()
+    assert Counter(await stored(mq, "pay")) >= Counter(bodies * 2)  # a letter whose mark was lost is sent again
