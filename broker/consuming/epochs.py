@@ -11,13 +11,13 @@ its log and epoch, which the consumer sends with its progress until that is repl
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_7, Op
 from broker.metadata.row_kinds import EPOCHS
 from broker.metadata.tables import Tables
-from broker.replication.base import Shortfall
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
 from broker.topics.queue import Queue
@@ -66,9 +66,8 @@ class Epochs:
         return stamp.startswith(f"{self._store.log.lineage:x}:") and stamp != self._current_stamp()
 
     def watch_replication(self) -> Callable[[], bool]:
-        """Return a function that tells whether the log's present entries are flushed and replicated as configured."""
-        position = self._store.log.last.end - 1
-        return lambda: self._replicator.proposals.shortfall(position) in (Shortfall.NONE, Shortfall.NO_SLAVES)
+        """Return a function that tells whether the log's present entries have been replicated."""
+        return partial(self._replicator.proposals.is_replicated, self._store.log.last.end - 1)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

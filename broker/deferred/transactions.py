@@ -245,10 +245,8 @@ def _names_another(header: EndTransactionHeader, half: Record) -> bool:
 
     Only an id that is given in both fields counts, because clients differ in what else they put there.
     """
-    unique = properties.get(half.properties, b"UNIQ_KEY")
-    if not unique or not header.msg_id or header.msg_id != header.transaction_id:
-        return False
-    return header.msg_id != unique.decode(errors="replace") and header.msg_id not in _ids(half)
+    unique, offset_id = _ids(half)
+    return bool(unique) and header.msg_id == header.transaction_id and header.msg_id not in ("", unique, offset_id)
 
 
 def _real_topic(half: Record) -> str:

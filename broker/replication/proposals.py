@@ -129,6 +129,15 @@ class Proposals:
             return Shortfall.FLUSH_DISK_TIMEOUT
         return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
+    def is_replicated(self, position: int) -> bool:
+        """Return whether a position is acknowledged. Under `async`, a master with slaves also needs one in sync."""
+        core = self.core
+        if core is None:
+            return False
+        if core.plain or self._rules.raft_only(core) or _too_few(core) is Shortfall.NO_SLAVES:
+            return True
+        return len(self._master.in_sync) > 1 and self.shortfall(position) is Shortfall.NONE
+
     @property
     def visible(self) -> int:
         """Byte position up to which the log is visible to consumers."""

@@ -20,11 +20,13 @@ async def consume(cluster, handle):
 
 
 @pytest.mark.parametrize("error", [Retry, DeadLetter])
-@pytest.mark.parametrize("case", ["promoted soon", "before a lost one", "the slave takes commits", "closed"])
+@pytest.mark.parametrize("case", ["promoted soon", "before a lost one", "the slave takes commits", "closed", "async"])
 def test_a_failed_message_outlives_its_lost_copy(case, error):
     @in_pair()
     async def scenario(cluster, mq):
         master, slave = await master_and_slave(cluster, mq)
+        if case == "async":
+            await mq.admin.set_strategy(GROUP, "async")
         is_alone, retried = trio.Event(), []
 
         async def handle(message):
@@ -51,7 +53,7 @@ def test_a_failed_message_outlives_its_lost_copy(case, error):
             await slave.start()
             await trio.sleep(40 if case in ("the slave takes commits", "closed") else 3)
             if case != "closed":
-                await mq.admin.promote_master(GROUP, slave.name)
+                await mq.admin.promote_master(GROUP, slave.name, force=case == "async")
                 await master.start()
                 await trio.sleep(70)
             nursery.cancel_scope.cancel()
@@ -89,7 +91,7 @@ def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away):
             if was_away:
                 await trio.sleep(6)
                 await slave.start()
-                await trio.sleep(30)
+                await trio.sleep(8)
             await slave.kill()
             await promote(mq, master, slave)
             await trio.sleep(130)

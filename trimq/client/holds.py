@@ -359,7 +359,7 @@ class Holds:
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored and claim.answered == claim.doubts:
+            if claim.is_stored and claim.answered == claim.doubts and not reader.lease.stamps:
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
