@@ -26,6 +26,7 @@ from broker.log.admission import Admission
 from broker.log.requests import PutMessage
 from broker.metadata.groups import GroupInfo, retry_policy, settings_of
 from broker.metadata.ops import key_of
+from broker.metadata.reused_positions import is_another_message
 from broker.metadata.row_kinds import SENT_BACK
 from broker.metadata.topics import retried_topic
 from broker.producing.send import MAX_RECONSUME_VERSION
@@ -157,6 +158,10 @@ class SendBackProcessor(Component):
             if (rewritten := await self._rewritten(header)) is None:
                 raise
             record = rewritten
+        else:
+            if is_another_message(self._admission.view.tables, record, header.origin_msg_id):
+                remark = f"the message at position {header.offset} has another id: the log has lost this one"
+                raise Refused(ResponseCode.SYSTEM_ERROR, remark, Reason.MESSAGE_GONE.ext)
         self._access.require(request, SUB, record.topic.decode())
         state = self._next_state(request, header, record)
         topic = origin_topic(record, header.group)

@@ -51,6 +51,7 @@ from broker.log.requests import PutMessage, Refused
 from broker.log.steady_time import STEP_MS
 from broker.metadata.clients import ClientTable
 from broker.metadata.ops import key_of
+from broker.metadata.reused_positions import is_another_message
 from broker.metadata.state import GroupState
 from broker.metadata.transactions import OPEN_MAX, End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.replication.replicator import RaftReplicator
@@ -232,21 +233,6 @@ def shown(half: Record, check: int) -> bytes:
         body=half.body,
         properties=properties.annotated(half.properties, {CHECK_TIMES.encode(): b"%d" % check}),
     )
-
-
-def _ids(half: Record) -> tuple[str, str]:
-    """Return a half message's unique id, or "", and its offset id."""
-    unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
-    return unique, offset_message_id(half.store_host, half.position)
-
-
-def _names_another(header: EndTransactionHeader, half: Record) -> bool:
-    """Return whether a request is for a lost half message, whose place this one has taken.
-
-    Only an id that is given in both fields counts, because clients differ in what else they put there.
-    """
-    unique, offset_id = _ids(half)
-    return bool(unique) and header.msg_id == header.transaction_id and header.msg_id not in ("", unique, offset_id)
 
 
 def _real_topic(half: Record) -> str:
@@ -629,7 +615,8 @@ class TransactionProcessor(Component):
         half = await self._read(position)
         if half is None or half.topic != HALF_TOPIC.encode():
             return "", ()
-        return _real_topic(half), _ids(half)
+        unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
+        return _real_topic(half), (unique, offset_message_id(half.store_host, half.position))
 
     async def _half(self, header: EndTransactionHeader) -> Record:
         if header.commit_log_offset >= self._replicator.visible():
@@ -640,6 +627,7 @@ class TransactionProcessor(Component):
                 ResponseCode.SYSTEM_ERROR,
                 f"no half message at position {header.commit_log_offset}: it expired or belongs to another "
                 "replica group",
+                Reason.MESSAGE_GONE.ext,
             )
         return record
 
@@ -654,6 +642,12 @@ class TransactionProcessor(Component):
             return None
 
     def _check(self, half: Record, header: EndTransactionHeader) -> None:
+        if is_another_message(self._state.tables, half, header.msg_id, header.transaction_id):
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR,
+                f"the half message at position {half.position} has another id: the log has lost this transaction",
+                Reason.MESSAGE_GONE.ext,
+            )
         group = properties.get(half.properties, b"PGROUP") or b""
         if group.decode(errors="replace") != header.producer_group:
             raise Refused(
@@ -665,11 +659,6 @@ class TransactionProcessor(Component):
                 ResponseCode.SYSTEM_ERROR,
                 f"the half message at position {half.position} has queue offset {half.queue_offset},"
                 f" not {header.tran_state_table_offset}",
-            )
-        if _names_another(header, half):
-            raise Refused(
-                ResponseCode.SYSTEM_ERROR,
-                f"the half message at position {half.position} has another id: the log has lost this transaction",
             )
         immunity = properties.get(half.properties, IMMUNITY.encode())
         if immunity and immunity.isdigit() and not header.from_transaction_check:

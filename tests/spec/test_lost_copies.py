@@ -3,6 +3,7 @@
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
@@ -10,8 +11,11 @@ import trio
 from tests.client.helpers.clusters import stored
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import DeadLetter, Message, Outcome, Retry, Start
+from trimq.client.requests import BrokerApi
 from trimq.client.transactions import end_half
 from trimq.errors import BrokerError, SendUnknown
+from trimq.message.ids import parse_offset_message_id
+from trimq.message.retry import Failure
 
 
 async def consume(cluster, handle):
@@ -126,17 +130,47 @@ async def test_a_commit_waits_for_the_slave(cluster, mq):
 
 
 @in_pair()
-async def test_a_commit_does_not_end_the_transaction_that_took_its_place(cluster, mq):
-    await master_and_slave(cluster, mq)
+async def test_a_request_for_a_lost_message_spares_the_one_that_has_its_position(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    await slave.kill()
+    await promote(mq, master, slave)
+    lost_id = Message.of("pay", "lost").id
     async with (
         mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer,
         producer.transaction(Message.of("pay", "new")) as new,
     ):
-        lost = replace(new._half, id=Message.of("pay", "lost").id)
         with pytest.raises(BrokerError, match="has another id"):
-            await end_half(mq.instance, GROUP, "shop", lost, Outcome.COMMIT)
-        await new.rollback()
-    assert await stored(mq, "pay") == []
+            await end_half(mq.instance, GROUP, "shop", replace(new._half, id=lost_id), Outcome.ROLLBACK)
+    assert await stored(mq, "pay") == ["new"]
+
+    queue, offset_id = new.receipt.queue, new.receipt.offset_id
+    _, position = parse_offset_message_id(offset_id)
+    assert (await cluster.command("admin", "updateSubGroup", "-g", "g")).ok
+    fields = {"level": -1, "max_retries": None, "attempt": 1, "cause": Failure()}
+    bury = partial(BrokerApi(mq.instance).send_back, queue, "g", position, topic="pay", **fields)
+    with pytest.raises(BrokerError, match="has another id"):
+        await bury(id=lost_id)
+    for named in new.id, offset_id, "":
+        await bury(id=named)
+    await trio.sleep(1)
+    assert await stored(mq, "%DLQ%g") == ["new"] * 3
+
+
+@in_pair()
+async def test_the_commit_of_a_lost_transaction_promises_no_check(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    await mq.admin.set_strategy(GROUP, "async")
+    await trio.sleep(1)
+    await slave.kill()
+    async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        lost = producer.transaction(Message.of("pay", "lost"))
+        await lost.begin()
+        await master.kill()
+        await slave.start()
+        await trio.sleep(3)
+        await mq.admin.promote_master(GROUP, slave.name, force=True)
+        with pytest.raises(SendUnknown, match="send it again"):
+            await lost.commit()
 
 
 @in_pair(groups=2)

@@ -28,7 +28,7 @@ from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import unpack_record
 from trimq.message.retry import Failure
-from trimq.wire.codes import STORED_CODES, RequestCode
+from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader
 from trimq.wire.reasons import Reason, reason_of
@@ -173,10 +173,13 @@ class Transaction:
                     advice="create the topic, and send it again" if isinstance(error, NoRoute) else advice,
                     reason=error.reason,
                 ) from error
+            advice = "" if has_ended else "the broker will call the producer group's `check`"
+            if error.reason == Reason.MESSAGE_GONE:
+                advice = "send it again unless its topic has it" if outcome is Outcome.COMMIT else ""
             raise SendUnknown(
                 f"{outcome.name.lower()} of message {self.id} was not confirmed: {error.message}",
                 id=self.id,
-                advice="" if has_ended else "the broker will call the producer group's `check`",
+                advice=advice,
                 reason=error.reason,
             ) from error
         if outcome is Outcome.COMMIT and "queueOffset" in response.ext:
@@ -264,7 +267,8 @@ async def end_half(
         bname=group,
     )
     response = await instance.call(group, Command(code=RequestCode.END_TRANSACTION, ext=header.to_ext()))
-    if response.code not in STORED_CODES:
+    is_from_slave = response.code == ResponseCode.SLAVE_NOT_AVAILABLE and not instance.was_trimq(group)
+    if response.code not in STORED_CODES or is_from_slave:  # that is how RocketMQ's slaves refuse it
         raise refusal(response, group)
     return response
 
