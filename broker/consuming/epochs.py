@@ -4,8 +4,8 @@ The log's *epoch* is the last term that began with a possible loss: a promotion,
 or a forced recovery. trimq's client sends the epoch in which it reached its offset. If the queue ended before that
 offset when the next epoch began, other messages have taken those offsets, and the reader must go back.
 
-A retry or dead letter can be lost while its original survives. So a master's response to a send-back has a *stamp* of
-its log and epoch, which the consumer sends with its progress until that is replicated.
+A retry or dead letter can be lost while its original survives. So if the slaves may lack it, the response to its
+send-back has a *stamp* of the log and epoch, which the consumer sends with its progress until that is replicated.
 """
 
 from __future__ import annotations

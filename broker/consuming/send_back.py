@@ -172,10 +172,11 @@ class SendBackProcessor(Component):
             self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
             return None
         row, stamp = (info.gid, header.request_id), self._epochs.stamp() if header.request_id else ""
-        response = request.success(SendBackResponse(stamp=stamp).to_ext() if stamp else {})
+        plain = request.success()
+        stamped = request.success(SendBackResponse(stamp=stamp).to_ext()) if stamp else plain
         if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, row) is not None:
             await self._admission.settle()
-            return response
+            return stamped
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
@@ -183,7 +184,9 @@ class SendBackProcessor(Component):
         if header.request_id and self._cursors.has_states:
             self._forget_old_requests(info.gid)
             message.mark = lambda *_: SENT_BACK.put(row, self._admission.log_time())
-        self._admission.sends.put(message, request.later(response))
+        response = request.later(stamped if self._replicator.proposals.lacks_slaves else plain)
+        response.short_frame = stamped
+        self._admission.sends.put(message, response)
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None

@@ -102,6 +102,8 @@ class Response:
     """Called with a rejection that occurs after the admitting call has returned. Returns True if it responds itself."""
     like_send: bool = False
     """`ok_frame` reports a shortfall in durability, as a send response does."""
+    short_frame: bytes | None = None
+    """Sent instead of `ok_frame` after such a shortfall."""
 
 
 @dataclass(slots=True)
@@ -318,8 +320,10 @@ def _one_by_one(responses: Iterable[tuple[Response | RunResponse, bytes]]) -> It
 
 def with_shortfall(response: Response, frame: bytes, shortfall: Shortfall) -> bytes:
     """Give a send's success response the code for `shortfall`. The message *is* stored, so its fields are kept."""
-    if shortfall is Shortfall.NONE or not (response.ok_frame is None or response.like_send):
+    if shortfall is Shortfall.NONE:
         return frame
+    if response.ok_frame is not None and not response.like_send:
+        return response.short_frame or frame
     cmd = decode(frame[4:])
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value

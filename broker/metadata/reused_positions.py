@@ -13,7 +13,8 @@ __all__ = ["is_another_message"]
 def is_another_message(tables: Tables, record: Record, *ids: str) -> bool:
     """Return whether a request with these ids means a lost message, and not the record that has its position.
 
-    Clients send a unique id, an offset id or none. Only the first can tell the two apart.
+    Clients send a unique id, an offset id or none. Only the first can tell the two apart. The host in an offset id is
+    ignored, because a client may have put in the address at which it reaches the broker.
     """
     named = [each for each in ids if each]
     if not named or not tables.rows.single(EPOCHS):

@@ -129,14 +129,17 @@ class Proposals:
             return Shortfall.FLUSH_DISK_TIMEOUT
         return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
-    def is_replicated(self, position: int) -> bool:
-        """Return whether a position is acknowledged. Under `async`, a master with slaves also needs one in sync."""
+    @property
+    def lacks_slaves(self) -> bool:
+        """Whether this master has slaves, but none in sync. Under `async` that is no shortfall."""
         core = self.core
-        if core is None:
+        if core is None or core.plain or self._rules.raft_only(core):
             return False
-        if core.plain or self._rules.raft_only(core) or _too_few(core) is Shortfall.NO_SLAVES:
-            return True
-        return len(self._master.in_sync) > 1 and self.shortfall(position) is Shortfall.NONE
+        return _too_few(core) is not Shortfall.NO_SLAVES and len(self._master.in_sync) < 2
+
+    def is_replicated(self, position: int) -> bool:
+        """Return whether a position is acknowledged with a slave in sync, or there are no slaves."""
+        return not self.lacks_slaves and self.shortfall(position) in (Shortfall.NONE, Shortfall.NO_SLAVES)
 
     @property
     def visible(self) -> int:

@@ -24,7 +24,9 @@ async def consume(cluster, handle):
 
 
 @pytest.mark.parametrize("error", [Retry, DeadLetter])
-@pytest.mark.parametrize("case", ["promoted soon", "before a lost one", "the slave takes commits", "closed", "async"])
+@pytest.mark.parametrize(
+    "case", ["promoted soon", "before a lost one", "the slave takes commits", "closed", "async", "in sync"]
+)
 def test_a_failed_message_outlives_its_lost_copy(case, error):
     @in_pair()
     async def scenario(cluster, mq):
@@ -48,7 +50,7 @@ def test_a_failed_message_outlives_its_lost_copy(case, error):
             await mq.send("pay", "fails")
             await trio.sleep(7)
             await slave.kill()
-            await trio.sleep(4)
+            await trio.sleep(0 if case == "in sync" else 4)  # until the master notices
             is_alone.set()
             if case == "before a lost one":
                 await mq.send("pay", "lost")
@@ -103,6 +105,23 @@ def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away):
         assert seen == ["slow", "fails"]
 
     scenario()
+
+
+@in_pair()
+async def test_a_replicated_copy_does_not_keep_commits_from_the_slave(cluster, mq):
+    master, _ = await master_and_slave(cluster, mq)
+    for body in "fails", "next":
+        await mq.send("pay", body)
+    async with mq.subscribe("pay", group="g", start=Start.FIRST) as consumer:
+        async with await anext(consumer):
+            raise DeadLetter("declined")
+        await master.kill()
+        async with await anext(consumer):
+            pass
+        await trio.sleep(40)
+    await master.start()
+    await trio.sleep(20)
+    assert (await mq.admin.lag("g")).messages == 0
 
 
 @in_pair()

@@ -162,7 +162,7 @@ class Transaction:
         half = self._decide(outcome)
         try:
             group = await self._find_group(half)
-            response = await self._end_confirmed(group, half, outcome)
+            response = await self._send_outcome(group, half, outcome)
         except TrimqError as error:
             has_ended = error.reason == Reason.ALREADY_ENDED
             if has_ended and outcome is Outcome.COMMIT:
@@ -182,6 +182,9 @@ class Transaction:
                 advice=advice,
                 reason=error.reason,
             ) from error
+        if outcome is Outcome.COMMIT and reason_of(response) == Reason.UNCONFIRMED:
+            advice = "run trimq doctor, and do not send it again: if the commit is lost, the broker calls `check`"
+            raise SendUnknown(unacknowledged(response.code, self.id).message, id=self.id, advice=advice)
         if outcome is Outcome.COMMIT and "queueOffset" in response.ext:
             ext = response.ext
             queue = Queue(half.queue.topic, half.queue.group, int(ext.get("queueId", half.queue.id)))
@@ -191,16 +194,15 @@ class Transaction:
             offset_id, handle = ext.get("msgId", ""), ext.get("recallHandle", "")
             self.receipt = Receipt(self.id, queue, offset, status, duplicate, at, offset_id, recall_handle=handle)
 
-    async def _end_confirmed(self, group: str, half: Receipt, outcome: Outcome) -> Command:
+    async def _send_outcome(self, group: str, half: Receipt, outcome: Outcome) -> Command:
         """Like `end_half`, but repeat a commit until it is replicated as configured, for the default timeout."""
         instance = self._instance
         deadline = anyio.current_time() + instance.default_timeout
         while True:
             response = await end_half(instance, group, self._producer_group, half, outcome)
-            if outcome is not Outcome.COMMIT or reason_of(response) != Reason.UNCONFIRMED:
+            is_late = anyio.current_time() + CONFIRM_AGAIN_S >= min(deadline, anyio.current_effective_deadline())
+            if outcome is not Outcome.COMMIT or reason_of(response) != Reason.UNCONFIRMED or is_late:
                 return response
-            if anyio.current_time() + CONFIRM_AGAIN_S >= min(deadline, anyio.current_effective_deadline()):
-                raise unacknowledged(response.code, half.id)
             await anyio.sleep(CONFIRM_AGAIN_S)
 
     async def _find_group(self, half: Receipt) -> str:
