@@ -270,6 +270,6 @@ async def test_a_resend_keeps_the_newer_values_of_a_compacted_topic(monkeypatch,
             await prices.delete("deleted")
         assert "does not exist" in (await site.run(f"broker diverged resend {file} -b broker-x")).output
         result = json.loads(await site.succeed(f"broker diverged resend {file} -b broker-a --json"))
-        assert result == {"resent": 2, "skipped": 0, "outdated": 2, "unsent": 0}
+        assert result == {"resent": 2, "present": 0, "skipped": 0, "outdated": 2, "unsent": 0}
         async with site.connect() as mq, mq.table("prices") as prices:
             assert prices.copy() == {"kept": b"3", "changed": b"new"}

@@ -32,6 +32,8 @@ class Resent:
     outdated: int = 0
     """The number of those whose keys have newer values in a compacted topic."""
     unsent: list[tuple[Record, TrimqError]] = field(default_factory=list)
+    present: int = 0
+    """The number of committed transactions that their topics have, because a check has committed them again."""
 
 
 async def resend(mq: Client, records: Sequence[Record], group: str) -> Resent:
@@ -80,9 +82,11 @@ class _Sender:
         target = Queue(queue.topic, names.LOGICAL_GROUP, queue.id) if route is not None and route.owners else queue
         compacted = route is not None and route.compacted and not delayed
         current = await self._current(records, queue) if compacted else records
-        outcomes = await self._producers.copier(target, compacted=compacted).send(current, delayed=delayed)
+        missing = [record for record in current if not await self._was_committed_again(record, queue.topic)]
+        outcomes = await self._producers.copier(target, compacted=compacted).send(missing, delayed=delayed)
+        self.result.present += len(current) - len(missing)
         self.result.outdated += len(records) - len(current)
-        for record, outcome in zip(current, outcomes, strict=True):
+        for record, outcome in zip(missing, outcomes, strict=True):
             if not isinstance(outcome, TrimqError):
                 self.result.stored += 1
                 continue
@@ -91,6 +95,17 @@ class _Sender:
                 self._outage = outcome
             elif isinstance(outcome, NoRoute):  # each further attempt would wait for the route again
                 self._unusable[queue] = outcome
+
+    async def _was_committed_again(self, record: Record, topic: str) -> bool:
+        """Return whether a record is a transaction's message that the key index finds in its topic."""
+        if not record.prepared_offset:
+            return False
+        id = unique_id(record)
+        try:
+            found = await self._mq.admin.find(topic, id)
+        except TrimqError:  # a duplicate is better than a loss
+            return False
+        return any((each.id, each.born_ms) == (id, record.born_ms) for each in found)
 
     async def _current(self, records: list[Record], queue: Queue) -> list[Record]:
         """Return the records that would not replace a newer value in a queue of a compacted topic."""

@@ -77,9 +77,11 @@ def resend(namesrv: str, file: Path, group: str, as_json: bool) -> None:
     result = with_client(namesrv, lambda mq: diverged.resend(mq, records, group))
     if as_json:
         left = {"skipped": result.skipped, "outdated": result.outdated, "unsent": len(result.unsent)}
-        print_json({"resent": result.stored, **left})
+        print_json({"resent": result.stored, "present": result.present, **left})
     else:
         echo(f"{plural(result.stored, 'message')} resent")
+        if result.present:
+            echo(f"{plural(result.present, 'transaction')} left out: already committed again")
         if result.outdated:
             echo(f"{plural(result.outdated, 'message')} of compacted topics left out: their keys have newer values")
     problems = []
