@@ -176,7 +176,7 @@ class SendBackProcessor(Component):
         stamped = request.success(SendBackResponse(stamp=stamp).to_ext()) if stamp else plain
         if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, row) is not None:
             await self._admission.settle()
-            return stamped
+            return plain if self._replicator.proposals.is_replicated(self._replicator.visible() - 1) else stamped
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
@@ -184,7 +184,7 @@ class SendBackProcessor(Component):
         if header.request_id and self._cursors.has_states:
             self._forget_old_requests(info.gid)
             message.mark = lambda *_: SENT_BACK.put(row, self._admission.log_time())
-        response = request.later(stamped if self._replicator.proposals.lacks_slaves else plain)
+        response = request.later(stamped if self._replicator.proposals.acknowledges_alone else plain)
         response.short_frame = stamped
         self._admission.sends.put(message, response)
         self._counters.send_backs += 1

@@ -33,7 +33,7 @@ from broker.replication.config import (
 )
 from broker.replication.leadership import LeaderStage, Leading, ProgressSignal, RoleState, end_of
 from broker.replication.master_slave.master import Master, put_status
-from broker.replication.master_slave.rules import GroupRules, HaConfig
+from broker.replication.master_slave.rules import SYNC, GroupRules, HaConfig, detail_of
 from broker.replication.master_slave.suspect_log import Trust
 from broker.replication.storage import ReplicatedStore
 from broker.store.commit_mark import CommitMark
@@ -130,16 +130,23 @@ class Proposals:
         return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
     @property
-    def lacks_slaves(self) -> bool:
-        """Whether this master has slaves, but none in sync. Under `async` that is no shortfall."""
+    def acknowledges_alone(self) -> bool:
+        """Whether this master has slaves, but may acknowledge an entry that none of them has."""
         core = self.core
-        if core is None or core.plain or self._rules.raft_only(core):
+        if core is None or core.plain or self._rules.raft_only(core) or _too_few(core) is Shortfall.NO_SLAVES:
             return False
-        return _too_few(core) is not Shortfall.NO_SLAVES and len(self._master.in_sync) < 2
+        detail = detail_of(core.membership)
+        return detail.strategy != SYNC or detail.required < 2
 
     def is_replicated(self, position: int) -> bool:
-        """Return whether a position is acknowledged with a slave in sync, or there are no slaves."""
-        return not self.lacks_slaves and self.shortfall(position) in (Shortfall.NONE, Shortfall.NO_SLAVES)
+        """Return whether a position is acknowledged and, if there are slaves, one of them has it."""
+        core = self.core
+        if core is None or self.shortfall(position) not in (Shortfall.NONE, Shortfall.NO_SLAVES):
+            return False
+        if not self.acknowledges_alone:
+            return True
+        reached = (core.entry_id(peer.match) for peer in core.status().peers)
+        return any(entry is not None and position < entry.end for entry in reached)
 
     @property
     def visible(self) -> int:

@@ -21,12 +21,12 @@ async def master_and_slave(cluster, mq, **topic):
     return master, next(node for node in cluster.sim.nodes if node is not master)
 
 
-async def promote(mq, master, slave):
+async def promote(mq, master, slave, *, force=False):
     """Replace the master with a slave that has been down."""
     await master.kill()
     await slave.start()
     await trio.sleep(3)
-    await mq.admin.promote_master(GROUP, slave.name)
+    await mq.admin.promote_master(GROUP, slave.name, force=force)
     await master.start()
     await trio.sleep(6)
 

@@ -11,10 +11,12 @@ import trio
 from tests.client.helpers.clusters import stored
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import DeadLetter, Message, Outcome, Retry, Start
+from trimq.backup.diverged import resend
 from trimq.client.requests import BrokerApi
 from trimq.client.transactions import end_half
 from trimq.errors import BrokerError, SendUnknown
 from trimq.message.ids import parse_offset_message_id
+from trimq.message.record import unpack_records
 from trimq.message.retry import Failure
 
 
@@ -25,13 +27,14 @@ async def consume(cluster, handle):
 
 @pytest.mark.parametrize("error", [Retry, DeadLetter])
 @pytest.mark.parametrize(
-    "case", ["promoted soon", "before a lost one", "the slave takes commits", "closed", "async", "in sync"]
+    "case",
+    ["promoted soon", "before a lost one", "the slave takes commits", "closed", "async", "in sync", "async, in sync"],
 )
 def test_a_failed_message_outlives_its_lost_copy(case, error):
     @in_pair()
     async def scenario(cluster, mq):
         master, slave = await master_and_slave(cluster, mq)
-        if case == "async":
+        if "async" in case:
             await mq.admin.set_strategy(GROUP, "async")
         is_alone, retried = trio.Event(), []
 
@@ -50,7 +53,7 @@ def test_a_failed_message_outlives_its_lost_copy(case, error):
             await mq.send("pay", "fails")
             await trio.sleep(7)
             await slave.kill()
-            await trio.sleep(0 if case == "in sync" else 4)  # until the master notices
+            await trio.sleep(0 if "in sync" in case else 4)  # until the master notices
             is_alone.set()
             if case == "before a lost one":
                 await mq.send("pay", "lost")
@@ -59,7 +62,7 @@ def test_a_failed_message_outlives_its_lost_copy(case, error):
             await slave.start()
             await trio.sleep(40 if case in ("the slave takes commits", "closed") else 3)
             if case != "closed":
-                await mq.admin.promote_master(GROUP, slave.name, force=case == "async")
+                await mq.admin.promote_master(GROUP, slave.name, force="async" in case)
                 await master.start()
                 await trio.sleep(70)
             nursery.cancel_scope.cancel()
@@ -73,11 +76,14 @@ def test_a_failed_message_outlives_its_lost_copy(case, error):
     scenario()
 
 
+@pytest.mark.parametrize("strategy", ["sync", "async"])
 @pytest.mark.parametrize("was_away", [False, True])
-def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away):
+def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away, strategy):
     @in_pair()
     async def scenario(cluster, mq):
         master, slave = await master_and_slave(cluster, mq)
+        if strategy == "async":
+            await mq.admin.set_strategy(GROUP, strategy)
         seen = []
 
         async def handle(message):
@@ -99,7 +105,7 @@ def test_a_promotion_repeats_nothing_once_the_slave_has_the_copies(was_away):
                 await slave.start()
                 await trio.sleep(8)
             await slave.kill()
-            await promote(mq, master, slave)
+            await promote(mq, master, slave, force=strategy == "async")
             await trio.sleep(130)
             nursery.cancel_scope.cancel()
         assert seen == ["slow", "fails"]
@@ -184,10 +190,7 @@ async def test_the_commit_of_a_lost_transaction_promises_no_check(cluster, mq):
     async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
         lost = producer.transaction(Message.of("pay", "lost"))
         await lost.begin()
-        await master.kill()
-        await slave.start()
-        await trio.sleep(3)
-        await mq.admin.promote_master(GROUP, slave.name, force=True)
+        await promote(mq, master, slave, force=True)
         with pytest.raises(SendUnknown, match="send it again"):
             await lost.commit()
 
@@ -216,3 +219,23 @@ async def test_a_redrive_leaves_a_letter_open_if_its_copy_may_be_lost(cluster, m
     await promote(mq, master, slave)
     await redrive()
     assert Counter(await stored(mq, "pay")) >= Counter(bodies * 2)  # a letter whose mark was lost is sent again
+
+
+@pytest.mark.parametrize("answer", [Outcome.COMMIT, Outcome.UNKNOWN])
+def test_a_resend_omits_a_lost_commit_that_a_check_has_repeated(answer):
+    @in_pair()
+    async def scenario(cluster, mq):
+        master, slave = await master_and_slave(cluster, mq)
+        async with mq.producer("shop", check=lambda _: answer) as producer, mq.pull() as reader:
+            with pytest.raises(SendUnknown):
+                async with producer.transaction(Message.of("pay", "1")):
+                    await slave.kill()
+            (queue,) = await reader.queues("pay")
+            lost = list(unpack_records((await reader.read_stored(queue, 0, max=1, wait=0)).body))
+            await promote(mq, master, slave)
+            await trio.sleep(40)  # the new master needs the producer's heartbeat
+            result = await resend(mq, lost, GROUP)
+        assert (result.stored, result.present) == ((0, 1) if answer is Outcome.COMMIT else (1, 0))
+        assert await stored(mq, "pay") == ["1"]
+
+    scenario()
