@@ -225,10 +225,10 @@ class BrokerAdmin(Component):
         if not wanted:
             raise Refused(ResponseCode.SYSTEM_ERROR, "the request body contains no key=value setting")
         config, changes = self._parts.config, list[Op]()
-        for key, value in wanted.items():
+        for key, typed in wanted.items():
             try:
-                if value:
-                    check(key, value)
+                parsed = check(key, typed) if typed else None
+                wanted[key] = value = _text(parsed) if isinstance(parsed, int) else typed  # the log has no units
                 check_setting(key, value)
             except (ConfigError, ValueError) as problem:
                 raise Refused(ResponseCode.NO_PERMISSION, f"configuration not changed: {problem}") from None

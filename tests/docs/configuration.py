@@ -34,7 +34,7 @@ HEAD = """\
 <!-- written by `python -m tests.docs.configuration` -->
 
 A broker reads one file per replica (`trimq-broker -c FILE`), and a name server at most one (`trimq-namesrv -c FILE`). A file has
-`key=value` lines as in RocketMQ, or TOML if its name ends in `.toml`. `deploy/conf` has complete examples. Keys are
+`key=value` lines as in RocketMQ, or TOML if its name ends in `.toml`. `deploy/conf` has complete examples. Keys in a file are
 case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value and a space starts a comment, except in a password.
 After credentials, or an unquoted `storePathRootDir` or `kvConfigPath`, it is an error.
 
@@ -82,7 +82,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "replicationStrategy": "`auto` follows the next two keys; `local` is a Raft group with only this replica. To change it later, see [replication](replication.md)",
         "enableDLegerCommitLog": "replicate through Raft, with automatic failover",
         "brokerRole": "without Raft: a master that waits for its slaves (SYNC_MASTER), one that does not (ASYNC_MASTER), or a slave",
-        "flushDiskType": "without Raft, and for a single replica: whether an acknowledgement waits for fsync. With Raft it always does",
+        "flushDiskType": "for master and slaves, and `local`: whether an acknowledgement waits for fsync. With `raft` it does, unless `raftUnsafeAsyncFlush` is set",
         "dLegerPeers": "the initial voters and their replication addresses. Once the group has formed, its log holds the membership",
         "dLegerSelfId": "this replica's id in `dLegerPeers`",
         "dLegerGroup": "accepted for compatibility with RocketMQ; must equal `brokerName`",
@@ -157,7 +157,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
     },
     "Delays and transactions": {
         "messageDelayLevel": "the delays for delay levels and retries, starting at level 1; must be the same on all replicas",
-        "timerWheelEnable": "accept messages with an arbitrary delivery time (`delay`, `at`)",
+        "timerWheelEnable": "accept messages with an arbitrary delivery time (`delay`, `at`), and cron schedules",
         "timerMaxDelaySec": "the longest such delay",
         "timerRollSeconds": "a message that waits longer is rewritten at this interval, so that old segments can be deleted; must be the same on all replicas",
         "recallMessageEnable": "allow cancelling such a message",
@@ -168,7 +168,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "duplicateWindowSeconds": "the window for [deduplication](guarantees.md#deduplication) by message id, used for RocketMQ's clients; 0 disables it",
     },
     "Limits": {
-        "maxMessageSize": "messages that are larger as sent, after any compression, are rejected. A value between 4 MiB and 2 GiB is lowered to 4 MiB, with a notice in the log",
+        "maxMessageSize": "messages that are larger as sent, after any compression, are rejected. A value above 4 MiB and below 2 GiB is lowered to 4 MiB, with a notice in the log",
         "maxFrameSize": "a connection that sends a larger request is closed",
         "maxConnectionsPerAddress": "further connections are rejected. 0 means half of the [broker's limit](limits.md)",
         "longPollingEnable": "hold a pull from an empty queue until a message arrives, or the client's timeout expires",
