@@ -13,7 +13,7 @@ With `force` it needs no votes, and the result describes what may be lost.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -63,13 +63,21 @@ class StrategyChanges:
         self._place = place
         self._commit = commit
 
-    async def make(self, group: RaftGroup, strategy: str, required: int) -> int:
+    async def make(self, group: RaftGroup, strategy: str, required: int, in_sync: Collection[str]) -> int:
         """Change the strategy, and return the index of the entry once it is committed. Raises MoveRefused."""
+
+        def place(core: RaftCore, _now_ms: int) -> int:
+            membership = moved(core, strategy, self._config, required)
+            missing = [node for node in membership.voter_ids if node not in in_sync]
+            if strategy == RAFT and 2 * len(missing) >= len(membership.voters):  # nothing could be committed any more
+                raise ChangeRefused(
+                    f"raft needs a majority of the replicas in sync: first restore {', '.join(missing)}"
+                )
+            return self._place(core, membership)
+
         term = self._leading.term
         try:
-            placed = await group.request(
-                lambda core, _now_ms: self._place(core, moved(core, strategy, self._config, required))
-            )
+            placed = await group.request(place)
         except RaftRefused as error:
             raise MoveRefused(str(error)) from None
         while self._commit() < placed:

@@ -528,7 +528,7 @@ class RaftReplicator:
         group = self._check_alive()
         if not self.leads:
             raise NotLeading(self.leader)
-        return await self._moves.make(group, strategy, required)
+        return await self._moves.make(group, strategy, required, self._master.in_sync)
 
     async def promote(self, *, force: bool = False) -> Promotion:
         """Make this replica the master, on an operator's command. Raises PromotionRefused."""

@@ -247,19 +247,22 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
     empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
     surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
     intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
+    ends = {
+        node: (each.lastTerm, each.last, -each.first) for node, each in (group.replicas or {}).items() if node in intact
+    }
+    best = [node for node in intact if ends[node] == max(ends.values())]
     if diverged and len(set(intact).difference(diverged)) <= len(group.voters) // 2:
         command = (
             "start any node that is down. If no leader is elected, stop all nodes, and choose a history: trimq broker "
             f"recover DIRECTORY --broker {group.name} --dry-run shows each one's last write. Save the other with trimq "
             "backup --store, and recover one store"
         )
+    elif group.strategy in ("sync", "async") and intact and (silent or emptied):
+        command = (
+            "start the others with their stores; if those are lost, run "
+            f"trimq admin group promote -g {group.name} -r {best[0]}"
+        )
     elif group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
-        ends = {
-            node: (each.lastTerm, each.last, -each.first)
-            for node, each in (group.replicas or {}).items()
-            if node in intact
-        }
-        best = [node for node in intact if ends[node] == max(ends.values())]
         command = (
             f"start the others with their stores; if those are lost, stop all nodes and run trimq broker recover "
             f"DIRECTORY --broker {group.name} on {' or '.join(best)}"
