@@ -10,8 +10,6 @@ send-back has a *stamp* of the log and epoch, which the consumer sends with its 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from broker.log.admission import Admission
@@ -38,9 +36,12 @@ class Epochs:
         self._admission = admission
         self._replicator = replicator
         self._store = store
+        self._last_copy = 0
+        """No copy with a stamp lies after this position."""
         admission.leader_term.first_ops.append(self._first_ops)
 
     def _first_ops(self) -> list[Op]:
+        self._last_copy = self._store.log.last.end - 1
         tables, term = self._admission.view.tables, max(self._replicator.lost_tail, self._replicator.accepted_loss)
         known = tables.rows.single(EPOCHS) or ()
         if term <= _latest(tables) or tables.settings.feature_level < LEVEL_7:
@@ -53,21 +54,19 @@ class Epochs:
         return _latest(self._admission.state.tables)
 
     def stamp(self) -> str:
-        """Return the stamp of what this leader admits now, or "" if no hold will need one."""
-        if self._replicator.strategy == "raft" or self._admission.view.tables.settings.feature_level < LEVEL_7:
-            return ""
-        return self._current_stamp()
-
-    def _current_stamp(self) -> str:
+        """Return the stamp of what this leader admits now."""
         return f"{self._store.log.lineage:x}:{_latest(self._admission.view.tables)}"
 
     def is_past(self, stamp: str) -> bool:
         """Return whether a stamp is from an earlier epoch of this log."""
-        return stamp.startswith(f"{self._store.log.lineage:x}:") and stamp != self._current_stamp()
+        return stamp.startswith(f"{self._store.log.lineage:x}:") and stamp != self.stamp()
 
-    def watch_replication(self) -> Callable[[], bool]:
-        """Return a function that tells whether the log's present entries have been replicated."""
-        return partial(self._replicator.proposals.is_replicated, self._store.log.last.end - 1)
+    def note_copy(self, position: int) -> None:
+        """Note where a retry or dead letter that may get a stamp is stored."""
+        self._last_copy = position
+
+    def copies_are_replicated(self) -> bool:
+        return self._replicator.proposals.is_replicated(self._last_copy)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

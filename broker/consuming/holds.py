@@ -134,12 +134,11 @@ class QueueHolds(Component):
         await self._pending.complete()
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
-        is_replicated = self._epochs.watch_replication()
         try:
             results = await self._change(body, request)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
-        if any(change.stamps for change in body.changes) and is_replicated():
+        if any(change.stamps for change in body.changes) and self._epochs.copies_are_replicated():
             return [replace(result, replicated=True) for result in results]
         return results
 

@@ -25,7 +25,7 @@ from broker.hooks import Component, on_term_end
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage
 from broker.metadata.groups import GroupInfo, retry_policy, settings_of
-from broker.metadata.ops import key_of
+from broker.metadata.ops import Op, key_of
 from broker.metadata.reused_positions import is_another_message
 from broker.metadata.row_kinds import SENT_BACK
 from broker.metadata.topics import retried_topic
@@ -171,25 +171,29 @@ class SendBackProcessor(Component):
         if isinstance(state, Dead) and (cursor := self._cursor_of(header, record)) is not None:
             self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
             return None
-        row, stamp = (info.gid, header.request_id), self._epochs.stamp() if header.request_id else ""
+        row, is_tracked = (info.gid, header.request_id), bool(header.request_id) and self._cursors.has_states
         plain = request.success()
-        stamped = request.success(SendBackResponse(stamp=stamp).to_ext()) if stamp else plain
+        stamped = request.success(SendBackResponse(stamp=self._epochs.stamp()).to_ext()) if is_tracked else plain
         if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, row) is not None:
             await self._admission.settle()
-            return plain if self._replicator.proposals.is_replicated(self._replicator.visible() - 1) else stamped
+            return plain if self._epochs.copies_are_replicated() else stamped
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
             message = self._retry(record, topic, header, state, settings_of(info.settings).retry_queue_nums)
-        if header.request_id and self._cursors.has_states:
+        if is_tracked:
             self._forget_old_requests(info.gid)
-            message.mark = lambda *_: SENT_BACK.put(row, self._admission.log_time())
+            message.mark = partial(self._mark, row)
         response = request.later(stamped if self._replicator.proposals.acknowledges_alone else plain)
         response.short_frame = stamped
         self._admission.sends.put(message, response)
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None
+
+    def _mark(self, row: tuple[int, int], _queue: int, _offset: int, position: int) -> Op:
+        self._epochs.note_copy(position)
+        return SENT_BACK.put(row, self._admission.log_time())
 
     def _forget_old_requests(self, gid: int) -> None:
         if self._requests[gid] % FORGET_EVERY == 0:

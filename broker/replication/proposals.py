@@ -139,14 +139,14 @@ class Proposals:
         return detail.strategy != SYNC or detail.required < 2
 
     def is_replicated(self, position: int) -> bool:
-        """Return whether a position is acknowledged and, if there are slaves, one of them has it."""
+        """Return whether a position is acknowledged and, if that takes no slave, all slaves have it."""
         core = self.core
         if core is None or self.shortfall(position) not in (Shortfall.NONE, Shortfall.NO_SLAVES):
             return False
         if not self.acknowledges_alone:
             return True
         reached = (core.entry_id(peer.match) for peer in core.status().peers)
-        return any(entry is not None and position < entry.end for entry in reached)
+        return all(entry is not None and position < entry.end for entry in reached)
 
     @property
     def visible(self) -> int:
