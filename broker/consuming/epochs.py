@@ -4,12 +4,13 @@ The log's *epoch* is the last term that began with a possible loss: a promotion,
 or a forced recovery. trimq's client sends the epoch in which it reached its offset. If the queue ended before that
 offset when the next epoch began, other messages have taken those offsets, and the reader must go back.
 
-A retry or dead letter can be lost while its original survives. So if the slaves may lack it, the response to its
-send-back has a *stamp* of the log and epoch, which the consumer sends with its progress until that is replicated.
+A retry or dead letter can be lost while its original survives. So unless it is safe, the response to its
+send-back has its position and a *stamp* of the log and epoch. The consumer sends both with its progress until it is.
 """
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Final
 
 from broker.log.admission import Admission
@@ -36,12 +37,9 @@ class Epochs:
         self._admission = admission
         self._replicator = replicator
         self._store = store
-        self._last_copy = 0
-        """No copy with a stamp lies after this position."""
         admission.leader_term.first_ops.append(self._first_ops)
 
     def _first_ops(self) -> list[Op]:
-        self._last_copy = self._store.log.last.end - 1
         tables, term = self._admission.view.tables, max(self._replicator.lost_tail, self._replicator.accepted_loss)
         known = tables.rows.single(EPOCHS) or ()
         if term <= _latest(tables) or tables.settings.feature_level < LEVEL_7:
@@ -57,16 +55,21 @@ class Epochs:
         """Return the stamp of what this leader admits now."""
         return f"{self._store.log.lineage:x}:{_latest(self._admission.view.tables)}"
 
-    def is_past(self, stamp: str) -> bool:
-        """Return whether a stamp is from an earlier epoch of this log."""
-        return stamp.startswith(f"{self._store.log.lineage:x}:") and stamp != self.stamp()
+    def has_lost(self, stamp: str, position: int) -> bool:
+        """Return whether a copy was in a tail that this log has lost. One of a forgotten epoch may have been."""
+        if not self._is_own(stamp) or stamp == self.stamp():
+            return False
+        known = self._admission.view.tables.rows.single(EPOCHS) or ()
+        first = [(0, 0, 0)] if len(known) < EPOCHS_KEPT else []
+        ends = {str(term): end for (term, _, _), (_, end, _) in pairwise([*first, *known])}
+        return position >= ends.get(stamp.partition(":")[2], 0)
 
-    def note_copy(self, position: int) -> None:
-        """Note where a retry or dead letter that may get a stamp is stored."""
-        self._last_copy = position
+    def is_safe(self, stamp: str, position: int) -> bool:
+        """Return whether a consumer need not mention a copy any more. Those in other logs cannot be checked here."""
+        return not self._is_own(stamp) or self._replicator.proposals.is_safe(position)
 
-    def copies_are_replicated(self) -> bool:
-        return self._replicator.proposals.is_replicated(self._last_copy)
+    def _is_own(self, stamp: str) -> bool:
+        return stamp.startswith(f"{self._store.log.lineage:x}:")
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

@@ -10,6 +10,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import starmap
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -138,9 +139,12 @@ class QueueHolds(Component):
             results = await self._change(body, request)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
-        if any(change.stamps for change in body.changes) and self._epochs.copies_are_replicated():
-            return [replace(result, replicated=True) for result in results]
-        return results
+        return [
+            replace(result, safe=True)
+            if change.stamps and all(starmap(self._epochs.is_safe, change.stamps))
+            else result
+            for change, result in zip(body.changes, results, strict=True)
+        ]
 
     async def _change(self, body: HoldRequest, request: Request) -> list[HoldResult]:
         peer = request.ext.get("origin") or request.reply.peer
@@ -229,7 +233,7 @@ class QueueHolds(Component):
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
-            may_lack_copies=any(map(self._epochs.is_past, change.stamps)),
+            may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
         )
 
     def _ops(

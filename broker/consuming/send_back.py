@@ -171,29 +171,32 @@ class SendBackProcessor(Component):
         if isinstance(state, Dead) and (cursor := self._cursor_of(header, record)) is not None:
             self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
             return None
-        row, is_tracked = (info.gid, header.request_id), bool(header.request_id) and self._cursors.has_states
-        plain = request.success()
-        stamped = request.success(SendBackResponse(stamp=self._epochs.stamp()).to_ext()) if is_tracked else plain
+        row, response = (info.gid, header.request_id), request.later(request.success())
         if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, row) is not None:
             await self._admission.settle()
-            return plain if self._epochs.copies_are_replicated() else stamped
+            last = self._replicator.visible() - 1  # the copy is no later
+            return request.success() if self._replicator.proposals.is_safe(last) else self._stamped(request, last)
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
             message = self._retry(record, topic, header, state, settings_of(info.settings).retry_queue_nums)
-        if is_tracked:
+
+        def placed(_queue: int, _offset: int, position: int) -> Op:
+            response.short_frame = self._stamped(request, position)
+            if self._replicator.proposals.acknowledges_early:
+                response.ok_frame = response.short_frame
+            return SENT_BACK.put(row, self._admission.log_time())
+
+        if header.request_id and self._cursors.has_states:
             self._forget_old_requests(info.gid)
-            message.mark = partial(self._mark, row)
-        response = request.later(stamped if self._replicator.proposals.acknowledges_alone else plain)
-        response.short_frame = stamped
+            message.mark = placed
         self._admission.sends.put(message, response)
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None
 
-    def _mark(self, row: tuple[int, int], _queue: int, _offset: int, position: int) -> Op:
-        self._epochs.note_copy(position)
-        return SENT_BACK.put(row, self._admission.log_time())
+    def _stamped(self, request: Request, position: int) -> bytes:
+        return request.success(SendBackResponse(stamp=self._epochs.stamp(), position=position).to_ext())
 
     def _forget_old_requests(self, gid: int) -> None:
         if self._requests[gid] % FORGET_EVERY == 0:

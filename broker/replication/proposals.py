@@ -130,23 +130,27 @@ class Proposals:
         return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
     @property
-    def acknowledges_alone(self) -> bool:
-        """Whether this master has slaves, but may acknowledge an entry that none of them has."""
+    def acknowledges_early(self) -> bool:
+        """Whether a single failure can lose an acknowledged entry: a promotion, or the only replica's power loss."""
         core = self.core
-        if core is None or core.plain or self._rules.raft_only(core) or _too_few(core) is Shortfall.NO_SLAVES:
+        if core is None:
+            return False
+        if _too_few(core) is Shortfall.NO_SLAVES:
+            return not self._rules.wants_sync(core)
+        if core.plain or self._rules.raft_only(core):
             return False
         detail = detail_of(core.membership)
         return detail.strategy != SYNC or detail.required < 2
 
-    def is_replicated(self, position: int) -> bool:
-        """Return whether a position is acknowledged and, if that takes no slave, all slaves have it."""
+    def is_safe(self, position: int) -> bool:
+        """Return whether a position is acknowledged and, if that happens early, there are slaves and all have it."""
         core = self.core
         if core is None or self.shortfall(position) not in (Shortfall.NONE, Shortfall.NO_SLAVES):
             return False
-        if not self.acknowledges_alone:
+        if not self.acknowledges_early:
             return True
-        reached = (core.entry_id(peer.match) for peer in core.status().peers)
-        return all(entry is not None and position < entry.end for entry in reached)
+        reached = [core.entry_id(peer.match) for peer in core.status().peers]
+        return bool(reached) and all(entry is not None and position < entry.end for entry in reached)
 
     @property
     def visible(self) -> int:

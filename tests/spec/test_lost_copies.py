@@ -8,7 +8,9 @@ from functools import partial
 import pytest
 import trio
 
-from tests.client.helpers.clusters import stored
+from broker.config import FlushDiskType
+from tests.client.helpers.clusters import in_cluster, stored
+from tests.spec.deployment import Setup
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import DeadLetter, Message, Outcome, Retry, Start
 from trimq.backup.diverged import resend
@@ -239,3 +241,59 @@ def test_a_resend_omits_a_lost_commit_that_a_check_has_repeated(answer):
         assert await stored(mq, "pay") == ["1"]
 
     scenario()
+
+
+@in_cluster(groups=1, flush_disk_type=FlushDiskType.ASYNC_FLUSH)
+async def test_a_failed_message_outlives_a_single_brokers_power_loss(cluster, mq):
+    (node,) = cluster.sim.nodes
+    await mq.admin.create_topic("pay", queues=1)
+    await mq.admin.set_strategy(GROUP, "async")
+    is_stalled, seen = trio.Event(), []
+
+    async def handle(message):
+        seen.append(message.text)
+        if message.text == "fails":
+            await is_stalled.wait()
+            raise DeadLetter("declined")
+        await trio.sleep(40)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(consume, cluster, handle)
+        for body in "slow", "fails":
+            await mq.send("pay", body)
+        await trio.sleep(7)
+        disk = node.disks[GROUP]
+        disk.stall("sync", 2)
+        is_stalled.set()
+        await trio.sleep(0.2)
+        disk.crash = partial(disk.crash, keep=0)
+        await node.kill(power=True)
+        await node.start()
+        await trio.sleep(60)
+        nursery.cancel_scope.cancel()
+    assert (seen.count("fails"), await stored(mq, "%DLQ%g")) == (2, ["fails"])
+
+
+@in_cluster(Setup(nodes=3, master_slave=True), groups=1)
+async def test_a_promotion_repeats_nothing_if_only_another_slave_lacks_the_copy(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    await mq.admin.set_strategy(GROUP, "async")
+    await next(node for node in cluster.sim.nodes if node not in (master, slave)).kill()
+    seen = []
+
+    async def handle(message):
+        seen.append(message.text)
+        if message.text == "fails":
+            raise DeadLetter("declined")
+        await trio.sleep(40)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(consume, cluster, handle)
+        for body in "slow", "fails":
+            await mq.send("pay", body)
+        await trio.sleep(10)
+        await slave.kill()
+        await promote(mq, master, slave, force=True)
+        await trio.sleep(60)
+        nursery.cancel_scope.cancel()
+    assert seen == ["slow", "fails"]

@@ -509,7 +509,7 @@ class HandlerQueue:
                 await self._offer_later(lease, message, max(due - self._now(), REDELIVER_S))
             else:
                 if response.stamp:
-                    lease.stamps[response.stamp] = message.offset
+                    lease.stamps[response.stamp] = max(response.position, lease.stamps.get(response.stamp, 0))
                 lease.finished(message)
                 self._commit_soon()  # after a crash, both the original and its copy would run
             return True

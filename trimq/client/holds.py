@@ -316,7 +316,6 @@ class Holds:
                 changes[queue] = change
         leases = {queue: self._readers[queue].lease for queue in changes if queue in self._readers}
         doubts = {queue: self._claims[queue].doubts for queue in changes if queue in self._claims}
-        stamps = {queue: dict(lease.stamps) for queue, lease in leases.items() if lease.stamps}
         failures: dict[Queue, TrimqError] = {}
         statuses: dict[Queue, str] = {}
 
@@ -336,7 +335,7 @@ class Holds:
                     plain[queue] = change.offset
             elif change.action == "keep":
                 self._kept(queue, change, outcome, doubts[queue])
-                if outcome.replicated and outcome.status == "held" and leases[queue].stamps == stamps.get(queue):
+                if outcome.safe and outcome.status == "held" and leases[queue].stamps == dict(change.stamps):
                     leases[queue].stamps.clear()
             elif self._releases.get(queue) is change:
                 del self._releases[queue]
@@ -373,7 +372,7 @@ class Holds:
             confirmed=claim.confirmed,
             offset=offset,
             progress=progress,
-            stamps=tuple(reader.lease.stamps),
+            stamps=tuple(reader.lease.stamps.items()),
         )
         return claim.sent
 
@@ -425,7 +424,7 @@ class Holds:
                 confirmed=claim.confirmed,
                 offset=reader.process.commit_offset,
                 progress=replace(reader.lease.progress(), window=0, running=None),
-                stamps=tuple(reader.lease.stamps),
+                stamps=tuple(reader.lease.stamps.items()),
             )
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
 

@@ -222,7 +222,7 @@ class QueueLease:
         self.unstored = 0
         """The number of its retries and dead letters that are being stored."""
         self.stamps: dict[str, int] = {}
-        """The stamps of those that are not known to be replicated, each with the offset of the latest one."""
+        """The stamps of those that a failure could still lose, each with its highest position."""
 
     @property
     def consumer_group(self) -> str:

@@ -96,8 +96,8 @@ class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """The offset to commit. None in a take, and in the release of a queue that was never read."""
     progress: QueueProgress = NO_PROGRESS
-    stamps: tuple[_Name, ...] = ()
-    """The stamps of the send-backs on which the progress depends, until a result says that they are replicated."""
+    stamps: Annotated[tuple[tuple[_Name, _Natural], ...], Meta(max_length=PAIRS_MAX)] = ()
+    """The stamps of the send-backs on which the progress depends, each with its highest position."""
 
 
 class HoldRequest(Body, frozen=True, kw_only=True):
@@ -123,7 +123,7 @@ class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """Where to read, after a take or a move. None if QUERY_CONSUMER_OFFSET decides that."""
     progress: QueueProgress = NO_PROGRESS
-    replicated: bool = False
+    safe: bool = False
     """Whether the change's `stamps` are no longer needed."""
 
 

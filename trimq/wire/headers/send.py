@@ -192,12 +192,14 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
 class SendBackResponse(Header, frozen=True, kw_only=True):
     """A trimq extension of the response to code 36."""
 
-    quiet = frozenset({"stamp"})
+    quiet = frozenset({"stamp", "position"})
 
     acknowledged: bool = False
     """Whether the lease of `handle` has ended, so that no acknowledgement need follow."""
     stamp: str = ""
-    """Set if a promotion could lose the copy. See `HoldChange.stamps`."""
+    """Set if a failure could lose the copy. See `HoldChange.stamps`."""
+    position: I64 = 0
+    """With a stamp, the copy's position in the log, or a later one."""
 
 
 class AtomicHeader(Header, frozen=True, kw_only=True):
