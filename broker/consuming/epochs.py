@@ -21,6 +21,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
 from broker.topics.queue import Queue
 from trimq.message.record import iter_records
+from trimq.wire.body.holds import Stamps
 
 __all__ = ["Epochs"]
 
@@ -67,6 +68,11 @@ class Epochs:
     def is_safe(self, stamp: str, position: int) -> bool:
         """Return whether a consumer need not mention a copy any more. Those in other logs cannot be checked here."""
         return not self._is_own(stamp) or self._replicator.proposals.is_safe(position)
+
+    def at_risk(self, stamps: Stamps) -> Stamps:
+        """Return the stamp of the latest copy in this epoch, unless there is none or it is safe."""
+        latest = max((each for each in stamps if each[0] == self.stamp()), default=None)
+        return () if latest is None or self.is_safe(*latest) else (latest,)
 
     def _is_own(self, stamp: str) -> bool:
         return stamp.startswith(f"{self._store.log.lineage:x}:")

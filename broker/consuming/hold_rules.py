@@ -19,7 +19,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from broker.metadata.holds import Hold
-from trimq.wire.body.holds import NO_PROGRESS, HoldChange, HoldRequest, HoldResult, QueueProgress
+from trimq.wire.body.holds import NO_PROGRESS, HoldChange, HoldRequest, HoldResult, QueueProgress, Stamps
 
 __all__ = ["Decision", "QueueFacts", "decide", "reached_by"]
 
@@ -41,6 +41,8 @@ class QueueFacts(NamedTuple):
     """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
     may_lack_copies: bool
     """Whether the log may have lost the retry or dead letter of a message that the change lists as finished."""
+    stamps: Stamps
+    """Those of the change and the hold whose copies a failure could still lose. The next holder inherits them."""
 
 
 class Decision(NamedTuple):
@@ -92,7 +94,9 @@ def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFact
         offset=facts.committed or 0,
         progress=progress,
     )
-    result = HoldResult(mq=change.mq, status="held", resets=hold.resets, offset=facts.committed, progress=progress)
+    result = HoldResult(
+        mq=change.mq, status="held", resets=hold.resets, offset=facts.committed, progress=progress, stamps=facts.stamps
+    )
     return Decision(result, taken, crashed=crashed)
 
 
@@ -116,12 +120,15 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
     if _is_outdated(change, hold, facts):
         if change.action == "keep":
             progress = hold.progress_at(facts.committed)
-            result = replace(result, status="moved", offset=facts.committed or 0, progress=progress)
+            result = replace(
+                result, status="moved", offset=facts.committed or 0, progress=progress, stamps=facts.stamps
+            )
         return Decision(result, hold)
     offset = change.offset
     if not facts.may_lower:
         offset = max(offset, facts.committed or 0)
-    return Decision(result, replace(hold, reset_pending=False, offset=offset, progress=change.progress), offset)
+    hold = replace(hold, reset_pending=False, offset=offset, progress=change.progress, stamps=facts.stamps)
+    return Decision(result, hold, offset)
 
 
 def reached_by(hold: Hold | HoldChange) -> int:

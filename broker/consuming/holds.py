@@ -234,6 +234,7 @@ class QueueHolds(Component):
             may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
             may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
+            stamps=self._epochs.at_risk(change.stamps if hold is None else change.stamps + hold.stamps),
         )
 
     def _ops(

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from broker.metadata.rows import Part, RowKind, packed
-from trimq.wire.body.holds import NO_PROGRESS, QueueProgress
+from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, Stamps
 
 __all__ = ["HOLDS", "Hold"]
 
@@ -32,6 +32,7 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
     offset: int = 0
     """The committed offset when the progress was stored."""
     progress: QueueProgress = NO_PROGRESS
+    stamps: Stamps = ()
 
     def after_reset(self) -> Hold:
         return replace(self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS)

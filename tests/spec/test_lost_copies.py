@@ -297,3 +297,27 @@ async def test_a_promotion_repeats_nothing_if_only_another_slave_lacks_the_copy(
         await trio.sleep(60)
         nursery.cancel_scope.cancel()
     assert seen == ["slow", "fails"]
+
+
+@in_pair()
+async def test_the_next_holder_also_goes_back_for_a_lost_copy(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    for body in "slow", "fails":
+        await mq.send("pay", body)
+    await slave.kill()
+    await trio.sleep(4)
+
+    async def handle(message):
+        if message.text == "fails":
+            raise DeadLetter("declined")
+        await trio.sleep(40)
+
+    with trio.move_on_after(8):
+        await consume(cluster, handle)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(consume, cluster, handle)
+        await trio.sleep(8)
+        await promote(mq, master, slave)
+        await trio.sleep(100)
+        nursery.cancel_scope.cancel()
+    assert await stored(mq, "%DLQ%g") == ["fails"]

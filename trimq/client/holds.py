@@ -24,7 +24,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.model import Queue
 from trimq.client.offset_store import COMMIT_EVERY_S, PARALLEL, OffsetStore
 from trimq.client.queue_history import QueueHistory
-from trimq.client.queue_reader import Reader
+from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
@@ -40,6 +40,7 @@ from trimq.wire.body.holds import (
     HoldResponse,
     HoldResult,
     QueueProgress,
+    Stamps,
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -91,6 +92,10 @@ class _Claim:
     """The offset to which a pull has moved the reader since the last response."""
     is_shared: bool = False
     """True if another consumer with this client id holds the queue. Both read it, as in RocketMQ."""
+    inherited: Stamps = ()
+
+    def stamps(self, lease: QueueLease) -> Stamps:
+        return tuple((dict(self.inherited) | lease.stamps).items())
 
 
 _Outcome = HoldResult | TrimqError | None
@@ -191,7 +196,7 @@ class Holds:
         claim = self._claims.get(queue)
         if claim is None:
             return  # released meanwhile
-        claim.resets, claim.confirmed = result.resets, result.offset or 0
+        claim.resets, claim.confirmed, claim.inherited = result.resets, result.offset or 0, result.stamps
         claim.sent = replace(
             change, action="keep", resets=result.resets, offset=result.offset, progress=result.progress
         )
@@ -335,8 +340,9 @@ class Holds:
                     plain[queue] = change.offset
             elif change.action == "keep":
                 self._kept(queue, change, outcome, doubts[queue])
-                if outcome.safe and outcome.status == "held" and leases[queue].stamps == dict(change.stamps):
-                    leases[queue].stamps.clear()
+                claim = self._claims.get(queue) if outcome.safe and outcome.status == "held" else None
+                if claim is not None and claim.stamps(leases[queue]) == change.stamps:
+                    claim.inherited, leases[queue].stamps = (), {}
             elif self._releases.get(queue) is change:
                 del self._releases[queue]
 
@@ -358,7 +364,7 @@ class Holds:
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored and claim.answered == claim.doubts and not reader.lease.stamps:
+            if claim.is_stored and claim.answered == claim.doubts and not claim.stamps(reader.lease):
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
@@ -372,7 +378,7 @@ class Holds:
             confirmed=claim.confirmed,
             offset=offset,
             progress=progress,
-            stamps=tuple(reader.lease.stamps.items()),
+            stamps=claim.stamps(reader.lease),
         )
         return claim.sent
 
@@ -424,7 +430,7 @@ class Holds:
                 confirmed=claim.confirmed,
                 offset=reader.process.commit_offset,
                 progress=replace(reader.lease.progress(), window=0, running=None),
-                stamps=tuple(reader.lease.stamps.items()),
+                stamps=claim.stamps(reader.lease),
             )
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
 

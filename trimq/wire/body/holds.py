@@ -25,6 +25,7 @@ __all__ = [
     "HoldResult",
     "QueueProgress",
     "Ranges",
+    "Stamps",
     "includes",
     "union",
 ]
@@ -38,6 +39,8 @@ _Natural: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 62)]
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
 Ranges: TypeAlias = tuple[tuple[_Natural, _Natural], ...]
 """Ascending, disjoint ranges of offsets, each as `(first, end)`."""
+Stamps: TypeAlias = Annotated[tuple[tuple[_Name, _Natural], ...], Meta(max_length=PAIRS_MAX)]
+"""The stamps of the send-backs on which an offset and its progress depend, each with its highest position."""
 
 
 def includes(ranges: Ranges, offset: int) -> bool:
@@ -96,8 +99,7 @@ class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """The offset to commit. None in a take, and in the release of a queue that was never read."""
     progress: QueueProgress = NO_PROGRESS
-    stamps: Annotated[tuple[tuple[_Name, _Natural], ...], Meta(max_length=PAIRS_MAX)] = ()
-    """The stamps of the send-backs on which the progress depends, each with its highest position."""
+    stamps: Stamps = ()
 
 
 class HoldRequest(Body, frozen=True, kw_only=True):
@@ -123,6 +125,7 @@ class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
     offset: _Natural | None = None
     """Where to read, after a take or a move. None if QUERY_CONSUMER_OFFSET decides that."""
     progress: QueueProgress = NO_PROGRESS
+    stamps: Stamps = ()
     safe: bool = False
     """Whether the change's `stamps` are no longer needed."""
 

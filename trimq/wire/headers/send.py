@@ -192,8 +192,6 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
 class SendBackResponse(Header, frozen=True, kw_only=True):
     """A trimq extension of the response to code 36."""
 
-    quiet = frozenset({"stamp", "position"})
-
     acknowledged: bool = False
     """Whether the lease of `handle` has ended, so that no acknowledgement need follow."""
     stamp: str = ""
