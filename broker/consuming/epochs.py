@@ -70,9 +70,9 @@ class Epochs:
         return not self._is_own(stamp) or self._replicator.proposals.is_safe(position)
 
     def at_risk(self, stamps: Stamps) -> Stamps:
-        """Return the stamp of the latest copy in this epoch, unless there is none or it is safe."""
-        latest = max((each for each in stamps if each[0] == self.stamp()), default=None)
-        return () if latest is None or self.is_safe(*latest) else (latest,)
+        """Return the latest surviving copy of each epoch, unless it is safe."""
+        latest = dict(sorted(each for each in stamps if not self.has_lost(*each)))
+        return tuple(each for each in latest.items() if not self.is_safe(*each))
 
     def _is_own(self, stamp: str) -> bool:
         return stamp.startswith(f"{self._store.log.lineage:x}:")

@@ -143,14 +143,16 @@ class Proposals:
         return detail.strategy != SYNC or detail.required < 2
 
     def is_safe(self, position: int) -> bool:
-        """Return whether a position is acknowledged and, if that happens early, there are slaves and all have it."""
+        """Return whether a position is acknowledged and, if that happens early, flushed and on all slaves."""
         core = self.core
         if core is None or self.shortfall(position) not in (Shortfall.NONE, Shortfall.NO_SLAVES):
             return False
         if not self.acknowledges_early:
             return True
         reached = [core.entry_id(peer.match) for peer in core.status().peers]
-        return bool(reached) and all(entry is not None and position < entry.end for entry in reached)
+        return position < self._store.log.durable.end and all(
+            entry is not None and position < entry.end for entry in reached
+        )
 
     @property
     def visible(self) -> int:

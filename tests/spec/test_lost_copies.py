@@ -321,3 +321,15 @@ async def test_the_next_holder_also_goes_back_for_a_lost_copy(cluster, mq):
         await trio.sleep(100)
         nursery.cancel_scope.cancel()
     assert await stored(mq, "%DLQ%g") == ["fails"]
+
+
+@in_cluster(groups=1, flush_disk_type=FlushDiskType.ASYNC_FLUSH)
+async def test_a_single_broker_needs_a_stamp_only_until_it_has_flushed(cluster, mq):
+    await mq.admin.set_strategy(GROUP, "async")
+    await mq.send("t", "fails")
+    async with mq.subscribe("t", group="g", start=Start.FIRST) as consumer:
+        async with (message := await anext(consumer)):
+            raise DeadLetter("declined")
+        assert message._home.stamps
+        await trio.sleep(11)
+        assert not message._home.stamps

@@ -195,7 +195,7 @@ class SendBackResponse(Header, frozen=True, kw_only=True):
     acknowledged: bool = False
     """Whether the lease of `handle` has ended, so that no acknowledgement need follow."""
     stamp: str = ""
-    """Set if a failure could lose the copy. See `HoldChange.stamps`."""
+    """Set if a failure could lose the copy. See `trimq.wire.body.holds.Stamps`."""
     position: I64 = 0
     """With a stamp, the copy's position in the log, or a later one."""
 
