@@ -627,7 +627,6 @@ class TransactionProcessor(Component):
                 ResponseCode.SYSTEM_ERROR,
                 f"no half message at position {header.commit_log_offset}: it expired or belongs to another "
                 "replica group",
-                Reason.MESSAGE_GONE.ext,
             )
         return record
 
