@@ -315,3 +315,11 @@ async def test_bench_deletes_what_it_created(ending, monkeypatch, autojump_clock
     finally:
         signal.signal(signal.SIGTERM, previous)
     assert bool(received) == (ending == "signal")
+
+
+async def test_a_topic_is_not_said_to_be_in_a_group_that_is_down(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.succeed("topic create partial -b broker-b")
+        await site.lose_group()
+        result = await site.run("topic extend partial")
+        assert (result.exit_code, "broker-a" in result.stderr) == (1, True), result.output

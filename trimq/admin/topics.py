@@ -14,7 +14,7 @@ import anyio
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
-from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, optional, strict
+from trimq.admin.session import Changes, Outcome, Session, all_groups, in_parallel, leader_of, leaders, optional, strict
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
@@ -469,8 +469,10 @@ class TopicAdmin(AdminBase):
             raise BadRequest(f"topic {name} is managed by the brokers", advice="choose an application's topic")
         model = next(iter(await not_drained(self.session, list(info.brokers))), min(info.brokers))
         if not groups:
-            clusters = (await self.session.cluster()).clusterAddrTable.values()
-            groups = await not_drained(self.session, [each for own in clusters if model in own for each in own])
+            clusters = {each.brokerName: each.cluster for each in all_groups(await self.session.cluster())}
+            groups = await not_drained(
+                self.session, [each for each in clusters if clusters[each] == clusters.get(model)]
+            )
         lacking = sorted(set(groups) - info.brokers.keys())
         if not lacking:
             return []
