@@ -107,7 +107,9 @@ def main(programs: Path, home: Path) -> None:
         assert prometheus("rules")["groups"][0]["rules"]
         until(lambda: series('sum(rocketmq_messages_in_total{topic="orders"}) == 1'), "the message in Prometheus")
 
-        (leader,) = until(lambda: series("trimq_leader == 1"), "a leader in Prometheus")
+        # After the transfer to the preferred leader, the first one's sample lasts until its next scrape.
+        only_leader = "trimq_leader == 1 and on() sum(trimq_leader) == 1"
+        (leader,) = until(lambda: series(only_leader), "one leader in Prometheus")
         number = NODES.index(leader["metric"]["replica"])
         nodes[number].kill()
         nodes[number].wait()
