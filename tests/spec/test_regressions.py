@@ -428,3 +428,16 @@ def test_a_running_consumer_skips_nothing_in_a_topic_that_is_recreated_and_purge
         Purge(),
         *[SendAtomic()] * 4,
     )
+
+
+@pytest.mark.parametrize("kind", ["plain", "logical"])
+def test_a_message_without_a_key_avoids_the_removed_group_of_a_formerly_compacted_topic(kind):
+    check(
+        CreateTopic(topic="eu_orders", kind="compacted"),
+        SendInTransaction(topic="eu_orders"),
+        DeleteTopic(topic="eu_orders"),
+        Drain(remove=True),
+        CreateTopic(topic="eu_orders", kind=kind),
+        SendInTransaction(topic="eu_orders"),
+        seed=8097194,
+    )

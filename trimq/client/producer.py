@@ -516,11 +516,12 @@ class Producer:
         self._instance.loop.require_current()
         target = message._sent_to or queue
         deadline, bounded = until or self._in_flight.loop.bounded_deadline(self._instance.default_timeout)
+        pinned = target is not None or partitioner.key_of(message) is not None
         slot = Slot(
             outgoing,
-            target or partitioner.choose(message),
+            target or (partitioner.choose(message) if pinned else partitioner.current),
             self._sink,
-            pinned=target is not None or (message.lite_topic or message.order_key) is not None or partitioner.compacted,
+            pinned=pinned,
             explicit=target is not None,
             again=message._sent_to is not None,
             deadline=deadline,
