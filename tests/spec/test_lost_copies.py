@@ -14,6 +14,7 @@ from tests.spec.deployment import Setup
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import DeadLetter, Message, Outcome, Retry, Start
 from trimq.backup.diverged import resend
+from trimq.client.holds import Holds
 from trimq.client.requests import BrokerApi
 from trimq.client.transactions import end_half
 from trimq.errors import BrokerError, SendUnknown
@@ -333,3 +334,32 @@ async def test_a_single_broker_needs_a_stamp_only_until_it_has_flushed(cluster, 
         assert message._home.stamps
         await trio.sleep(11)
         assert not message._home.stamps
+
+
+def test_a_failure_does_not_resend_the_stamps_of_all_other_queues(monkeypatch):
+    queues, changes, request = 40, [], Holds._request
+
+    async def counted(self, group, sent):
+        changes.extend(change for change in sent.values() if change.stamps)
+        return await request(self, group, sent)
+
+    async def decline(message):
+        raise DeadLetter("declined")
+
+    @in_pair()
+    async def scenario(cluster, mq):
+        _, slave = await master_and_slave(cluster, mq)
+        await mq.admin.set_strategy(GROUP, "async")
+        await mq.admin.create_topic("wide", queues=queues)
+        await slave.kill()
+        async with mq.subscribe("wide", group="g", start=Start.FIRST) as consumer, trio.open_nursery() as nursery:
+            nursery.start_soon(consumer.run, decline)
+            for _ in range(queues):
+                await mq.send("wide", "fails")
+                await trio.sleep(0.1)
+            nursery.cancel_scope.cancel()
+        assert len(await stored(mq, "%DLQ%g")) == queues
+
+    monkeypatch.setattr(Holds, "_request", counted)
+    scenario()
+    assert queues <= len(changes) <= 3 * queues  # after the failure, at one periodic check, and with the release

@@ -85,7 +85,7 @@ class _Claim:
     is_stored: bool = False
     """Whether the broker has confirmed `sent`."""
     doubts: int = 0
-    """The number of times that it was to be sent again, in order to renew the hold or to learn of a reset."""
+    """The number of times that it was to be sent again: to renew the hold, or to learn of a reset or a lost copy."""
     answered: int = 0
     """The number of those that came before the latest request which has a response."""
     corrected_to: int | None = None
@@ -213,12 +213,15 @@ class Holds:
 
         Each replica group has its own task, so that one that is down delays no other.
         """
-        renewed_at = anyio.current_time()
+        renewed_at = checked_at = anyio.current_time()
         async with anyio.create_task_group() as tasks:
             while True:
                 with anyio.move_on_after(COMMIT_EVERY_S):
                     await self._due.wait()
                 self._due = anyio.Event()
+                if anyio.current_time() >= checked_at + COMMIT_EVERY_S:
+                    checked_at = anyio.current_time()
+                    self._doubt(filter(self._has_unsafe_copies, self._claims))
                 if anyio.current_time() - renewed_at >= RENEW_S:
                     renewed_at = anyio.current_time()
                     self._doubt([queue for queue in self._claims if self.is_held(queue)])
@@ -227,6 +230,9 @@ class Holds:
                     if group not in self._committing:
                         tasks.start_soon(self._commit_to, group)
                     self._committing[group] = True
+
+    def _has_unsafe_copies(self, queue: Queue) -> bool:
+        return queue in self._readers and bool(self._claims[queue].stamps(self._readers[queue].lease))
 
     def _queues(self) -> list[Queue]:
         releases = (queue for queue in self._releases if self._is_recent(queue) or self._is_routed(queue))
@@ -363,8 +369,9 @@ class Holds:
         """Return the change that stores a queue's progress, or None if the broker has it."""
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
+        stamps = claim.stamps(reader.lease)
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored and claim.answered == claim.doubts and not claim.stamps(reader.lease):
+            if claim.is_stored and claim.answered == claim.doubts and stamps in ((), sent.stamps):
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
@@ -378,7 +385,7 @@ class Holds:
             confirmed=claim.confirmed,
             offset=offset,
             progress=progress,
-            stamps=claim.stamps(reader.lease),
+            stamps=stamps,
         )
         return claim.sent
 
