@@ -216,7 +216,7 @@ class Holds:
         renewed_at = checked_at = anyio.current_time()
         async with anyio.create_task_group() as tasks:
             while True:
-                with anyio.move_on_after(COMMIT_EVERY_S):
+                with anyio.CancelScope(deadline=checked_at + COMMIT_EVERY_S):
                     await self._due.wait()
                 self._due = anyio.Event()
                 if anyio.current_time() >= checked_at + COMMIT_EVERY_S:
@@ -371,7 +371,8 @@ class Holds:
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         stamps = claim.stamps(reader.lease)
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored and claim.answered == claim.doubts and stamps in ((), sent.stamps):
+            claim.is_stored &= stamps in ((), sent.stamps)
+            if claim.is_stored and claim.answered == claim.doubts:
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
