@@ -1,4 +1,4 @@
-"""Consumers and tables while their topic is deleted and created again."""
+"""Producers, consumers and tables while their topic is deleted and created again."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import pytest
 import trio
 
 from tests.broker.helpers.logical_queues import A, B, Site
+from tests.client.helpers.clusters import in_cluster, stored
 from trimq import Client, Message, Received, Start
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.sim import SimSettings, Simulation, simulate
 from trimq.sim.cluster import CLIENT_IP
 from trimq.wire.codes import RequestCode
@@ -183,3 +184,30 @@ async def test_a_batch_is_rerouted_whole_and_an_explicit_queue_is_not(sim: Simul
         assert [(each.queue, each.offset) for each in receipts] == [(receipts[0].queue, n) for n in range(3)]
         with pytest.raises(BadRequest, match="has logical queues"):
             await producer.send(Message(topic="T", body=b"new"), queue=old)
+
+
+@pytest.mark.parametrize("kind", ["idempotency key", "atomic"])
+def test_keys_do_not_wait_for_a_replica_group_that_no_longer_has_the_topic(kind):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async def send(key):
+            if kind == "atomic":
+                await producer.send_atomic([Message.of("t", key, order_key=key)])
+            else:
+                await producer.send(Message.of("t", key, idempotency_key=key))
+
+        async with cluster.connect() as other, other.producer() as producer:
+            await send("0")
+            await mq.admin.delete_topic("t")
+            with pytest.raises(NoRoute):
+                await send("0")
+            await mq.admin.create_topic("t", queues=2, groups=[B])
+            await trio.sleep(1)
+            if kind == "atomic":  # it is not placed again, but the next one uses the new route
+                with pytest.raises(NoRoute):
+                    await send("0")
+            for key in "01234567":
+                await send(key)
+        assert await stored(mq) == list("01234567")
+
+    scenario()

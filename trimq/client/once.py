@@ -151,6 +151,10 @@ class OnceSender:
                 await self._instance.routes.refresh(head.topic)
                 if all(self._partitioners.known.get(topic) is each for topic, each in used.items()):
                     raise _error_of(response, group, head)
+            elif response.code == ResponseCode.TOPIC_NOT_EXIST and queue is None:
+                self._corrected.pop(head.topic, None)
+                if not await self._partitioners.leave([first, *queues]):
+                    raise _error_of(response, group, head)
             else:
                 raise _error_of(response, group, head)
             if anyio.current_time() + (pause := backoff.next_s()) >= deadline:

@@ -377,6 +377,20 @@ class Partitioners:
             return  # the topic is still being created, one replica group at a time
         self.known[topic] = partitioner.renewed(route)
 
+    async def leave(self, queues: Collection[Queue]) -> bool:
+        """Refresh the routes after these queues' replica group has reported a missing topic.
+
+        Returns whether keys have left one of them. They would otherwise wait as if the replica group were down.
+        """
+        has_left = False
+        with anyio.move_on_after(ROUTE_WAIT_S), suppress(NoRoute):
+            for topic, queue in {queue.topic: queue for queue in queues}.items():
+                await self._instance.routes.refresh(topic)
+                if (partitioner := self.known.get(topic)) is not None and queue not in partitioner.missing:
+                    partitioner.stop_waiting_for([queue])
+                    has_left |= not partitioner.has(queue)
+        return has_left
+
     def forget_topics(self) -> None:
         """Stop refreshing the routes of this producer's topics. Called on close."""
         for topic in self.known:

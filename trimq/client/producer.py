@@ -345,6 +345,8 @@ class Producer:
             outcome = slots[0].outcome
             if isinstance(outcome, BadRequest) and outcome.reason == Reason.NO_SUCH_QUEUE:
                 await renew_stale_routes(self._instance, queues)
+            elif isinstance(outcome, NoRoute):
+                await self._partitioners.leave(queues)
             if not isinstance(outcome, BrokerError) or outcome.code != ResponseCode.NOT_LEADER_FOR_QUEUE:
                 return [_receipt(slot) for slot in slots]
             if anyio.current_time() >= deadline:
