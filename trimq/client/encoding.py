@@ -47,6 +47,7 @@ __all__ = [
     "prepare",
     "send_fields",
     "tags_of",
+    "with_stored_keys",
 ]
 
 log = library_log(__name__)
@@ -78,6 +79,8 @@ class Outgoing(msgspec.Struct, gc=False):
     """Its size in a batch body, in bytes."""
     alone: bool
     """True if it must not share a request with other messages."""
+    placed_as: Message | None = None
+    """The message whose keys select the queue, if its stored properties have replaced those of `message`."""
 
 
 def prepare(
@@ -157,6 +160,19 @@ def _check_types(message: Message) -> None:
 def prepare_stored(properties: Mapping[str, str]) -> str:
     """Return the property string for resending a message that was stored before. Raises `BadRequest`."""
     return _checked(format(properties))
+
+
+def with_stored_keys(message: Message, stored: bytes) -> Message:
+    """Return a message to the same topic that has the keys in a property string, or else those of `message`."""
+    found = parse(stored)
+    return Message(
+        topic=message.topic,
+        body=b"",
+        id=message.id,
+        keys=[key for key in found.get("KEYS", "").split(" ") if key] or message.keys,
+        order_key=found.get("__SHARDINGKEY", message.order_key),
+        lite_topic=found.get(LITE_TOPIC, message.lite_topic),
+    )
 
 
 def pack_body(body: bytes, compress_over: int, method: str = "zlib") -> tuple[bytes, int]:

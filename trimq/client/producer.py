@@ -32,7 +32,7 @@ import anyio.abc
 from trimq.client.atomic import place_atomic, refresh_routes, renew_stale_routes
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
-from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
+from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields, with_stored_keys
 from trimq.client.model import Message, Queue, Receipt, SendStatus
 from trimq.client.once import OnceSender, idempotency_key_of
 from trimq.client.options import ProducerOptions
@@ -440,6 +440,8 @@ class Producer:
             try:
                 raw = imports.properties_for(properties.encode(errors="replace"), message.topic, keep=keep)
                 outgoing = prepare(message, self._compress_over, self._compression, stored=raw.decode())
+                if queue is None:
+                    outgoing.placed_as = with_stored_keys(message, raw)
                 slots.append(await self._admit(message, queue, outgoing=outgoing, until=until))
             except TrimqError as error:
                 slots.append(error)
@@ -518,10 +520,11 @@ class Producer:
         self._instance.loop.require_current()
         target = message._sent_to or queue
         deadline, bounded = until or self._in_flight.loop.bounded_deadline(self._instance.default_timeout)
-        pinned = target is not None or partitioner.key_of(message) is not None
+        placed = outgoing.placed_as or message
+        pinned = target is not None or partitioner.key_of(placed) is not None
         slot = Slot(
             outgoing,
-            target or (partitioner.choose(message) if pinned else partitioner.current),
+            target or (partitioner.choose(placed) if pinned else partitioner.current),
             self._sink,
             pinned=pinned,
             explicit=target is not None,

@@ -120,7 +120,8 @@ class Rerouter:
         for slot in (*held, *(each for each in self._not_entered() if each.queue.topic == topic)):
             if not slot.explicit and not partitioner.has(slot.queue):
                 head = slot.bundle[0] if slot.bundle else slot
-                slot.queue = partitioner.choose(slot.message.message) if slot is head else head.queue
+                placed = slot.message.placed_as or slot.message.message
+                slot.queue = partitioner.choose(placed) if slot is head else head.queue
         # Requeue before settling, because settling admits waiting messages, which must not overtake these.
         for slot in held:
             if slot.queue not in hold.refusals:

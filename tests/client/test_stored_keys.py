@@ -1,0 +1,56 @@
+"""A message that is stored again, without a given queue, goes to the queue of the key in its stored properties."""
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster
+from trimq import DeadLetter, Message, Start
+
+KINDS = {
+    "KEYS": ({"compacted": True}, {"keys": ["k", "ü"]}, "k ü"),
+    "__SHARDINGKEY": ({}, {"order_key": "k"}, "k"),
+    "__LITE_TOPIC": ({"lite": True}, {"lite_topic": "k"}, "k"),
+}
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_an_import_follows_the_sends_of_its_key(name):
+    kind, fields, key = KINDS[name]
+
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("c", queues=2, **kind)
+        first = await mq.send("c", "0", **fields)
+        async with mq.producer() as producer:
+            receipts = await producer.send_stored((Message.of("c", "x"), f"{name}\x01{key}", None) for _ in range(70))
+        assert [(each.queue, each.offset) for each in receipts] == [(first.queue, 1 + n) for n in range(70)]
+
+    scenario()
+
+
+@in_cluster()
+async def test_an_import_with_a_stale_route_is_placed_again_by_its_key(cluster, mq):
+    async with cluster.connect() as other, other.producer() as producer:
+        await producer.send(Message.of("t", "old"))
+        await mq.admin.delete_topic("t")
+        await mq.admin.create_topic("t", queues=2, groups=["broker-b"])
+        keys = "014589"  # all were in broker-a
+        receipts = await producer.send_stored((Message.of("t", key), f"__SHARDINGKEY\x01{key}", None) for key in keys)
+    assert [each.queue for each in receipts] == [(await mq.send("t", key, order_key=key)).queue for key in keys]
+
+
+@in_cluster()
+async def test_a_redrive_to_a_compacted_topic_keeps_the_last_value(cluster, mq):
+    async def decline(message):
+        raise DeadLetter("declined")
+
+    await mq.admin.create_topic("c", queues=2, compacted=True)
+    async with mq.subscribe("c", group="g", start=Start.FIRST) as consumer, trio.open_nursery() as nursery:
+        nursery.start_soon(consumer.run, decline)
+        for value in range(10):
+            last = await mq.send("c", str(value), keys=["k"])
+            await trio.sleep(0.5)
+        nursery.cancel_scope.cancel()
+    assert (await cluster.command("dlq", "redrive", "g", "--all", "--to", "topic")).ok
+    async with mq.pull() as reader, mq.table("c") as table:
+        assert (await reader.bounds(last.queue), table["k"]) == ((0, 20), b"9")
