@@ -1,4 +1,4 @@
-"""A message that is stored again, without a given queue, goes to the queue of the key in its stored properties."""
+"""The keys of messages that are stored again, and the queues that those keys select."""
 
 import pytest
 import trio
@@ -54,3 +54,28 @@ async def test_a_redrive_to_a_compacted_topic_keeps_the_last_value(cluster, mq):
     assert (await cluster.command("dlq", "redrive", "g", "--all", "--to", "topic")).ok
     async with mq.pull() as reader, mq.table("c") as table:
         assert (await reader.bounds(last.queue), table["k"]) == ((0, 20), b"9")
+
+
+@in_cluster()
+async def test_a_str_is_one_key_in_an_edited_dead_letter(cluster, mq):
+    await mq.send("t", "x")
+    async with mq.subscribe("t", group="g", start=Start.FIRST) as consumer:
+        async with await anext(consumer):
+            raise DeadLetter("declined")
+        await trio.sleep(2)
+        async with mq.admin.dead_letters("g") as letters:
+            results = [each async for each in letters.redrive(edit=lambda letter: letter.edited(keys="tea"))]
+        assert ([each.error for each in results], (await anext(consumer)).keys) == ([None], ("tea",))
+
+
+def test_a_str_key_keeps_its_queue_in_a_compacted_topic_with_one_warning(caplog):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("str_keys", queues=3, compacted=True)
+        await mq.send("t", "x", keys="tea", idempotency_key="1")
+        for key in "tea", "milk", "coffee":
+            released = await mq.send("str_keys", "x", keys=list(key))
+            assert (await mq.send("str_keys", "x", keys=key)).queue == released.queue
+
+    scenario()
+    assert [each.topic for each in caplog.records if "selects another queue" in each.getMessage()] == ["str_keys"]

@@ -42,7 +42,7 @@ from trimq.admin.topics import (
     unreadable_queues,
 )
 from trimq.client.connection import Instance, unacknowledged
-from trimq.client.encoding import prepare_stored
+from trimq.client.encoding import key_tuple, prepare_stored
 from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms
 from trimq.client.options import ProducerOptions, PullOptions
 from trimq.client.producer import Producer, open_producer
@@ -146,7 +146,7 @@ class Buried:
             self,
             body=self.body if body is None else body,
             tag=self.tag if tag is None else tag,
-            keys=tuple(keys) or self.keys,
+            keys=key_tuple(keys) or self.keys,
             properties={name: value for name, value in merged.items() if value},
         )
 
@@ -548,7 +548,7 @@ class DeadLetters:
             name: value for name, value in sent.properties.items() if name.encode(errors="replace") not in BROKER_OWNED
         }
         _put(properties, "TAGS", sent.tag)
-        _put(properties, "KEYS", " ".join(sent.keys))
+        _put(properties, "KEYS", " ".join(key_tuple(sent.keys)))
         self._warn_if_expired(letter, properties.get(EXPIRES, ""))
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic

@@ -44,6 +44,7 @@ __all__ = [
     "expiry",
     "is_postponed",
     "is_timed",
+    "key_tuple",
     "prepare",
     "send_fields",
     "tags_of",
@@ -247,9 +248,13 @@ def _checked(text: str) -> str:
     return text
 
 
+def key_tuple(keys: Sequence[str]) -> tuple[str, ...]:
+    """Return a message's keys. A `str` is one key."""
+    return (keys,) if keys and isinstance(keys, str) else tuple(keys)
+
+
 def _keys(keys: Sequence[str]) -> str:
-    if isinstance(keys, str):
-        keys = (keys,)
+    keys = key_tuple(keys)
     for key in keys:
         _plain("key", key)
         if not key or " " in key:

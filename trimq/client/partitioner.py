@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import lru_cache
 
 import anyio
 
@@ -46,6 +47,15 @@ def queue_key(message: Message, sys_flag: int) -> str | None:
     if message.order_key is None and sys_flag & COMPACTED_FLAG and message.keys:
         return " ".join(message.keys)
     return message.lite_topic or message.order_key
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_str_keys(topic: str) -> None:
+    log.warning(
+        'keys="name" selects another queue than keys=["name"], which tables and other clients use, so their deletions'
+        " miss its values. Pass a list; to change an existing key, first delete it with an empty body and the str",
+        extra={"topic": topic},
+    )
 
 
 def _writable(route: Route) -> tuple[Queue, ...]:
@@ -140,6 +150,8 @@ class Partitioner:
         return self.current
 
     def key_of(self, message: Message) -> str | None:
+        if self.compacted and message.order_key is None and message.keys and isinstance(message.keys, str):
+            _warn_of_str_keys(message.topic)  # 0.3 hashed its spaced letters, and a stored key must keep its queue
         return queue_key(message, self.sys_flag)
 
     def choose(self, message: Message) -> Queue:

@@ -18,7 +18,7 @@ from typing import TypeAlias
 import anyio
 import anyio.abc
 
-from trimq.client.encoding import is_postponed
+from trimq.client.encoding import is_postponed, key_tuple
 from trimq.client.model import Message, Receipt, Received
 from trimq.env import Clock
 from trimq.errors import TrimqError
@@ -70,7 +70,7 @@ class Tracer:
             topic=message.topic,
             message_id=message.id,
             tag=message.tag,
-            keys=_keys(message),
+            keys=key_tuple(message.keys),
             store_host=host,
             body_bytes=len(message.body),
             cost_ms=took_ms,
@@ -88,7 +88,7 @@ class Tracer:
             group=group,
             message_id=message.id,
             attempt=message.attempt,
-            keys=_keys(message),
+            keys=key_tuple(message.keys),
             request=f"{self._rng.getrandbits(128):032X}",
             cost_ms=took_ms,
             success=ok,
@@ -99,7 +99,7 @@ class Tracer:
         if len(self._held) >= HELD_MAX:
             self.dropped += 1
             return
-        self._held.append((record, (message.id, *_keys(message))))
+        self._held.append((record, (message.id, *key_tuple(message.keys))))
         if len(self._held) == BATCH_MAX:
             self._due.set()
 
@@ -144,10 +144,6 @@ class Tracer:
             size += len(record)
             count += 1
         return "".join(text).encode(), list(keys), count
-
-
-def _keys(message: Message) -> Sequence[str]:
-    return (message.keys,) if isinstance(message.keys, str) else tuple(message.keys)
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any, Final
 
-from trimq.client.encoding import check_flag, expiry, prepare
+from trimq.client.encoding import check_flag, expiry, key_tuple, prepare
 from trimq.client.model import Message, from_ms, to_ms
 from trimq.client.once import check_key
 from trimq.client.telemetry import carried
@@ -124,7 +124,7 @@ def _encode_fields(message: Message) -> str:
     fields = {
         "id": message.id,
         "tag": message.tag,
-        "keys": [message.keys] if isinstance(message.keys, str) else list(message.keys),
+        "keys": list(key_tuple(message.keys)),
         "order_key": message.order_key,
         "lite_topic": message.lite_topic,
         "at": at,
