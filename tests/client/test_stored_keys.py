@@ -76,6 +76,9 @@ def test_a_str_key_keeps_its_queue_in_a_compacted_topic_with_one_warning(caplog)
         for key in "tea", "milk", "coffee":
             released = await mq.send("str_keys", "x", keys=list(key))
             assert (await mq.send("str_keys", "x", keys=key)).queue == released.queue
+            async with mq.producer() as producer:
+                (copy,) = await producer.send_stored([(Message.of("str_keys", "x", keys=key), f"KEYS\x01{key}", None)])
+            assert copy.queue == released.queue
 
     scenario()
     assert [each.topic for each in caplog.records if "selects another queue" in each.getMessage()] == ["str_keys"]

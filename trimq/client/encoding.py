@@ -81,7 +81,7 @@ class Outgoing(msgspec.Struct, gc=False):
     alone: bool
     """True if it must not share a request with other messages."""
     placed_as: Message | None = None
-    """The message whose keys select the queue, if its stored properties have replaced those of `message`."""
+    """The message whose keys select the queue, if that is not `message`."""
 
 
 def prepare(
@@ -164,15 +164,17 @@ def prepare_stored(properties: Mapping[str, str]) -> str:
 
 
 def with_stored_keys(message: Message, stored: bytes) -> Message:
-    """Return a message to the same topic that has the keys in a property string, or else those of `message`."""
+    """Return the message if it has any key, or else one to the same topic with the keys in a property string."""
+    if message.keys or message.order_key is not None or message.lite_topic is not None:
+        return message
     found = parse(stored)
     return Message(
         topic=message.topic,
         body=b"",
         id=message.id,
-        keys=[key for key in found.get("KEYS", "").split(" ") if key] or message.keys,
-        order_key=found.get("__SHARDINGKEY", message.order_key),
-        lite_topic=found.get(LITE_TOPIC, message.lite_topic),
+        keys=[key for key in found.get("KEYS", "").split(" ") if key],
+        order_key=found.get("__SHARDINGKEY"),
+        lite_topic=found.get(LITE_TOPIC),
     )
 
 

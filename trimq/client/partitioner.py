@@ -52,8 +52,8 @@ def queue_key(message: Message, sys_flag: int) -> str | None:
 @lru_cache(maxsize=1024)
 def _warn_of_str_keys(topic: str) -> None:
     log.warning(
-        'keys="name" selects another queue than keys=["name"], which tables and other clients use, so their deletions'
-        " miss its values. Pass a list; to change an existing key, first delete it with an empty body and the str",
+        'keys="name" selects another queue than keys=["name"], which tables, redrives, the outbox and other clients'
+        " use, and a deletion reaches only one. Delete each key with an empty body and the str, then use lists",
         extra={"topic": topic},
     )
 
@@ -150,7 +150,7 @@ class Partitioner:
         return self.current
 
     def key_of(self, message: Message) -> str | None:
-        if self.compacted and message.order_key is None and message.keys and isinstance(message.keys, str):
+        if self.compacted and message.order_key is None and isinstance(message.keys, str) and len(message.keys) > 1:
             _warn_of_str_keys(message.topic)  # 0.3 hashed its spaced letters, and a stored key must keep its queue
         return queue_key(message, self.sys_flag)
 
