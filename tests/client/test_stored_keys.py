@@ -5,6 +5,8 @@ import trio
 
 from tests.client.helpers.clusters import in_cluster
 from trimq import DeadLetter, Message, Start
+from trimq.errors import BadRequest
+from trimq.message.keys import pick_by_key
 
 KINDS = {
     "KEYS": ({"compacted": True}, {"keys": ["k", "ü"]}, "k ü"),
@@ -82,3 +84,19 @@ def test_a_str_key_keeps_its_queue_in_a_compacted_topic_with_one_warning(caplog)
 
     scenario()
     assert [each.topic for each in caplog.records if "selects another queue" in each.getMessage()] == ["str_keys"]
+
+
+@in_cluster()
+async def test_a_stored_key_keeps_its_extra_spaces(cluster, mq):
+    await mq.admin.create_topic("c", queues=3, compacted=True)
+    async with mq.producer() as producer, mq.table("c") as table:
+        for key in "tea ", "a  b":
+            with pytest.raises(BadRequest, match="space"):
+                await table.put(key, "new")
+            (receipt,) = await producer.send_stored([(Message.of("c", "old"), f"KEYS\x01{key}", None)])
+            assert receipt.queue == pick_by_key(await producer.queues("c"), key)
+            await table.sync()
+            await table.put(key, "new")
+            assert table.copy() == {key: b"new"}
+            await table.delete(key)
+            assert not table

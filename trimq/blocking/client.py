@@ -451,7 +451,7 @@ class Producer:
 
         The sends are pipelined. Each item is a message, its stored property string, and its queue or None. The property
         string replaces the `Message` fields that are stored as properties. Properties that a broker added are dropped
-        from it, except those in `keep`.
+        from it, except those in `keep`. Without a queue, the message's keys select one, or else the stored keys do.
         """
         return self._portal.call(partial(self._inner.send_stored, messages, keep=keep), timeout)
 

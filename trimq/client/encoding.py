@@ -172,7 +172,7 @@ def with_stored_keys(message: Message, stored: bytes) -> Message:
         topic=message.topic,
         body=b"",
         id=message.id,
-        keys=[key for key in found.get("KEYS", "").split(" ") if key],
+        keys=keys.split(" ") if (keys := found.get("KEYS")) else (),
         order_key=found.get("__SHARDINGKEY"),
         lite_topic=found.get(LITE_TOPIC),
     )

@@ -52,8 +52,8 @@ def queue_key(message: Message, sys_flag: int) -> str | None:
 @lru_cache(maxsize=1024)
 def _warn_of_str_keys(topic: str) -> None:
     log.warning(
-        'keys="name" selects another queue than keys=["name"], which tables, redrives, the outbox and other clients'
-        " use, and a deletion reaches only one. Delete each key with an empty body and the str, then use lists",
+        'keys="name" selects another queue than keys=["name"], which redrives, the outbox and other clients'
+        " use, and a tombstone reaches only one. Delete each key with an empty body and the str, then use lists",
         extra={"topic": topic},
     )
 

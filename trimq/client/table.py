@@ -19,7 +19,7 @@ import anyio
 import anyio.abc
 
 from trimq.client.connection import Instance
-from trimq.client.encoding import decode_records
+from trimq.client.encoding import decode_records, prepare_stored
 from trimq.client.model import EVERYTHING, Batch, Message, Queue, Receipt, Received
 from trimq.client.options import PullOptions
 from trimq.client.producer import Producer
@@ -164,12 +164,23 @@ class Table(Mapping[str, bytes]):
     async def _store(self, key: str, body: bytes, queue: Queue) -> Receipt:
         self._check()
         read = self._read[queue]
-        receipt = await self._sender.send(Message(topic=self.topic, body=body, keys=key.split(" ")), queue=queue)
+        receipt = await self._send(key, body, queue)
         if receipt.offset < read:
             self._recreated(queue)
         await self._reach(queue, receipt.offset + 1)
         self._check()
         return receipt
+
+    async def _send(self, key: str, body: bytes, queue: Queue) -> Receipt:
+        message = Message(topic=self.topic, body=body, keys=key.split(" "))
+        if all(message.keys) or key not in self._values:
+            return await self._sender.send(message, queue=queue)
+        # Another client has stored this key with extra spaces, which `send` refuses.
+        properties = prepare_stored({"UNIQ_KEY": message.id, "KEYS": key})
+        (result,) = await self._sender.send_stored([(message, properties, queue)])
+        if isinstance(result, TrimqError):
+            raise result
+        return result
 
     async def _reach(self, queue: Queue, offset: int) -> None:
         while (at := self._read[queue]) < max(offset, self._goals[queue]):

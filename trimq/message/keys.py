@@ -1,7 +1,7 @@
 """The rule that maps an order key to a queue, shared by all protocols.
 
 The candidates are all writable queues of the topic, sorted by replica group and number. The hash is that of Java's
-SelectMessageQueueByHash for a String, so trimq's producers, RocketMQ's remoting producers and the gRPC server agree.
+SelectMessageQueueByHash for a String, so trimq's producers, Java's remoting producers and the gRPC server agree.
 """
 
 from __future__ import annotations
