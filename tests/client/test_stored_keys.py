@@ -100,3 +100,4 @@ async def test_a_stored_key_keeps_its_extra_spaces(cluster, mq):
             assert table.copy() == {key: b"new"}
             await table.delete(key)
             assert not table
+            await table.delete(key)

@@ -56,6 +56,7 @@ from trimq.wire.paging import all_pages
 from trimq.wire.reasons import broker_error
 
 __all__ = [
+    "CREATE_OR_SEND",
     "DEFAULT_TOPIC",
     "LEADER_ID",
     "PERM_READ",
@@ -76,6 +77,9 @@ T = TypeVar("T")
 
 LEADER_ID = 0
 """The broker id under which a master, or the ready leader of a Raft group, is registered."""
+
+CREATE_OR_SEND = "create it, or send to it if auto-creation is enabled"
+"""The advice for a missing topic. It suits only callers that need a plain one."""
 
 DEFAULT_TOPIC = "TBW102"
 """The template from which brokers auto-create topics. Its route lists the replica groups that do so."""
@@ -580,10 +584,7 @@ class Routes:
             await anyio.sleep(backoff.next_s())
             route = await self.refresh(topic)
         if route is None:
-            raise NoRoute(
-                f"topic {topic!r} does not exist on any broker",
-                advice="create it, or send to it if auto-creation is enabled",
-            )
+            raise NoRoute(f"topic {topic!r} does not exist on any broker", advice=CREATE_OR_SEND)
         return route
 
     async def publish_route(self, topic: str, queues: int) -> tuple[Route, bool]:

@@ -25,12 +25,13 @@ from trimq.client.options import PullOptions
 from trimq.client.producer import Producer
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import Route
+from trimq.client.routes import CREATE_OR_SEND, Route
 from trimq.client.timing import Backoff, deadline_for, open_background
 from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError, group_is_down, keys_are_unplaced
 from trimq.logs import library_log
 from trimq.message.imports import first_stored_ms
 from trimq.message.keys import pick_by_key, pins_keys
+from trimq.wire.body.group import KEY_RULE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -89,6 +90,8 @@ class Table(Mapping[str, bytes]):
 
         Raises `BadRequest` for an empty value, and otherwise the same errors as `Producer.send` and `sync`.
         """
+        if not isinstance(value, bytes | str):
+            raise BadRequest(f"the value must be bytes or a str, got {type(value).__name__}", advice="encode it first")
         if value in (b"", ""):
             raise BadRequest(f"an empty value would delete the key {key!r}", advice="call delete() to delete it")
         return await self._store(key, value.encode() if isinstance(value, str) else value, self._queues_of(key)[-1])
@@ -113,6 +116,23 @@ class Table(Mapping[str, bytes]):
         if unread := set(route.down) - {queue.group for queue in self._read}:
             raise group_is_down(*sorted(unread))
         await self._catch_up()
+
+    async def _load(self) -> None:
+        try:
+            self._add_queues(await self._reader.queues(self.topic))
+        except NoRoute as error:
+            if error.advice == CREATE_OR_SEND:
+                error.advice = f"run trimq topic create {self.topic} --compacted"
+            raise
+        await self._catch_up()
+        route = await self._instance.routes.route(self.topic)
+        link = None if route.compacted else await self._instance.any_link(route.groups[0].name)
+        if link is not None and KEY_RULE in link.features:  # RocketMQ and 0.2 do not mark compacted topics in routes
+            log.warning(
+                "this table's topic is not compacted, so its keys expire with their messages;"
+                " copy them to a topic from trimq topic create NAME --compacted",
+                extra={"topic": self.topic},
+            )
 
     async def _catch_up(self) -> None:
         api = BrokerApi(self._instance)
@@ -173,9 +193,11 @@ class Table(Mapping[str, bytes]):
 
     async def _send(self, key: str, body: bytes, queue: Queue) -> Receipt:
         message = Message(topic=self.topic, body=body, keys=key.split(" "))
-        if all(message.keys) or key not in self._values:
+        if all(message.keys):
             return await self._sender.send(message, queue=queue)
-        # Another client has stored this key with extra spaces, which `send` refuses.
+        if body and key not in self._values:
+            raise BadRequest(f"the key {key!r} has a leading, trailing or double space", advice="remove it")
+        # Another client may have stored this key with extra spaces, which `send` refuses.
         properties = prepare_stored({"UNIQ_KEY": message.id, "KEYS": key})
         (result,) = await self._sender.send_stored([(message, properties, queue)])
         if isinstance(result, TrimqError):
@@ -324,8 +346,7 @@ async def open_table(instance: Instance, sender: Producer, topic: str) -> AsyncI
         stop_watching = instance.routes.watch(table._route_changed)
         instance.routes.want(topic)
         try:
-            table._add_queues(await table._reader.queues(topic))
-            await table._catch_up()
+            await table._load()
             yield table
         finally:
             stop_watching()
