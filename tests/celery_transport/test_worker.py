@@ -64,6 +64,20 @@ def test_tasks_results_control_and_events(
     assert topics == {"celery", "celery|replies", "fanout|all", "fanout|celery%2Epidbox", "topic|celeryev"}
 
 
+def test_a_message_that_the_worker_cannot_decode_becomes_a_dead_letter(url, vhost, client, tmp_path):
+    task = {"task": "note", "id": "1"}
+    with make_app(url, task_protocol=1) as app, app.connection() as connection, running_worker(url, tmp_path, *QUICK):
+        publish = connection.Producer(routing_key="celery").publish
+        publish("{broken", headers=task, content_type="application/json", content_encoding="utf-8")
+        publish([[], {}, {}], headers={**task, "compression": "application/x-gzip"})
+        publish("hello")
+        app.send_task("note", ["refused"], serializer="pickle")
+        app.send_task("note", ["valid"])
+        until(lambda: notes(tmp_path) == ["valid"] and not client.admin.lag(f"{vhost}|celery").messages)
+    with client.admin.dead_letters(f"{vhost}|celery") as letters:
+        assert [each.reason.partition(":")[0] for each in letters.read()] == ["the worker cannot decode it"] * 4
+
+
 def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_path: Path) -> None:
     with make_app(url) as app:
         with running_worker(url, tmp_path, *QUICK, VISIBILITY="2") as worker:

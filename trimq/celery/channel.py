@@ -477,6 +477,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if isinstance(self._unacked.get(delivery_tag), Lease):
             self._settle(delivery_tag, Outcome.ACK)
 
+    def task_undecodable(self, delivery_tag: int, error: Exception) -> None:
+        """Reject a message, so that the acknowledgement that follows has no effect."""
+        self._settle(delivery_tag, Outcome.REJECT, f"the worker cannot decode it: {error}")
+
     def task_killed(self, delivery_tag: int) -> None:
         """Note that requeueing this task uses an attempt."""
         if isinstance(delivery := self._unacked.get(delivery_tag), Lease):

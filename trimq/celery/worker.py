@@ -94,6 +94,7 @@ def _adapt(sender: Any, **_: Any) -> None:
     global _controller
     _controller = sender
     _watch_requests()
+    _keep_undecodable()
     for step in (Mingle, Gossip):  # Celery enables these only for listed transports
         step.compatible_transports = {*step.compatible_transports, "trimq"}
 
@@ -105,6 +106,21 @@ def _adapt(sender: Any, **_: Any) -> None:
     steps = sender.app.steps["consumer"]
     if not hasattr(Consumer, "call_soon_ack") and not any(step.name == PromptAcks.name for step in steps):
         steps.add(PromptAcks)
+
+
+@cache
+def _keep_undecodable() -> None:
+    """Make a message that cannot be decoded a dead letter. Celery logs and acknowledges it."""
+    from celery.worker.consumer import Consumer
+
+    on_decode_error = Consumer.on_decode_error
+
+    def rejecting(consumer: Any, message: Any, exc: Exception) -> Any:
+        if (reject := getattr(getattr(message, "channel", None), "task_undecodable", None)) is not None:
+            reject(message.delivery_tag, exc)
+        return on_decode_error(consumer, message, exc)
+
+    Consumer.on_decode_error = rejecting
 
 
 @cache
