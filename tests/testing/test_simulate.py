@@ -35,6 +35,23 @@ async def test_an_idempotent_handler_passes(sim: Simulation) -> None:
     assert calls > len(ORDERS), "each seed repeats something"
 
 
+@pytest.mark.parametrize("seconds", [1, 2.5])
+def test_a_slow_handler_finishes_its_redeliveries(seconds) -> None:
+    @simulate(seeds=1)
+    async def slow(sim: Simulation) -> None:
+        finished = set()
+
+        async def bill(order: Received) -> None:
+            await trio.sleep(seconds)
+            finished.add(order.id)
+
+        with trio.fail_after(120):
+            await sim.deliver([Message(topic="o", body=b"1") for _ in range(60)], bill)
+        assert len(finished) == 60
+
+    slow()
+
+
 def test_a_non_idempotent_handler_is_caught_by_the_first_seed() -> None:
     @simulate(seeds=200)
     async def adds_up(sim: Simulation) -> None:

@@ -93,7 +93,7 @@ class DeliveryRun:
         self._deaths[places[0]] = math.inf  # always crash once between the handler and the acknowledgement
         self._failover = rng.randint(1, len(messages))
         """Handler call number at which the leader loses power."""
-        self._calls = 0
+        self._calls = self._running = 0
         self._failed: Counter[str] = Counter()
         self._given_up: Exception | None = None
         self._done: set[str] = set()
@@ -140,6 +140,8 @@ class DeliveryRun:
                     if self._given_up is not None:
                         raise self._given_up
                 await trio.sleep(1)  # messages whose offsets a dead worker did not commit are redelivered
+                while self._running:  # noqa: ASYNC110  (the next call starts a moment after one ends)
+                    await trio.sleep(1)
                 nursery.cancel_scope.cancel()
 
     async def _handle(self, die: Callable[[], None], message: Received) -> None:
@@ -147,6 +149,7 @@ class DeliveryRun:
         steps = self._deaths.pop(self._calls, 0)
         if self._calls == self._failover:
             self._background.start_soon(self._lose_leader)
+        self._running += 1
         try:
             await self._call(message, steps, die)
         except DeadLetter as response:
@@ -159,6 +162,8 @@ class DeliveryRun:
                 self._given_up = error
                 self._progress.set()
             raise
+        finally:
+            self._running -= 1
         if steps:
             die()
             await trio.lowlevel.checkpoint()
