@@ -235,7 +235,7 @@ def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.M
     system.queue_id, system.queue_offset = record.queue_id, record.queue_offset
     system.delivery_attempt = min(max(record.reconsume_times, 0), 1 << 30) + 1
     if keys := found.get(properties.KEYS):
-        system.keys.extend(keys.split())
+        system.keys.extend(filter(None, keys.split(" ")))
     if tag := found.get(properties.TAGS):
         system.tag = tag
     if group := found.get(GROUP):

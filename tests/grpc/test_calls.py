@@ -51,7 +51,7 @@ def test_a_name_server_and_a_broker_return_the_same_route(broker, address, clien
 
 
 def test_a_message_is_received_as_it_was_sent(client):
-    sent = client.send("plain", b"hello", "0" * 33 + "1", tag="red", keys=["k1", "k2"], message_type=pb.NORMAL)
+    sent = client.send("plain", b"hello", "0" * 33 + "1", tag="red", keys=["k1", "k\u30002"], message_type=pb.NORMAL)
     assert (sent.status.code, sent.message_id) == (Code.OK, "0" * 33 + "1")
     code, [got] = client.receive("plain", "g1", invisible_duration={"seconds": 10})
     declared = got.system_properties
@@ -59,7 +59,7 @@ def test_a_message_is_received_as_it_was_sent(client):
     assert (got.body, declared.tag, list(declared.keys), declared.message_id) == (
         b"hello",
         "red",
-        ["k1", "k2"],
+        ["k1", "k\u30002"],
         sent.message_id,
     )
     assert declared.body_digest.checksum == md5(b"hello", usedforsecurity=False).hexdigest().upper()
