@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -76,6 +77,35 @@ def test_a_message_that_the_worker_cannot_decode_becomes_a_dead_letter(url, vhos
         until(lambda: notes(tmp_path) == ["valid"] and not client.admin.lag(f"{vhost}|celery").messages)
     with client.admin.dead_letters(f"{vhost}|celery") as letters:
         assert [each.reason.partition(":")[0] for each in letters.read()] == ["the worker cannot decode it"] * 4
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", further("solo"), further("gevent")])
+def test_a_task_outlives_its_result_backends_outage(url, vhost, client, tmp_path, pool):
+    results, group = tmp_path / "results", f"{vhost}|celery"
+    results.mkdir()
+    options = ("--without-mingle", "-P", pool, "-c", "1")
+    with make_app(url) as app, running_worker(url, tmp_path, *options, BACKEND=f"file://{results}"):
+        app.send_task("tracked")  # an ordinary failure: its argument is missing
+        until(lambda: any(results.iterdir()) and not client.admin.lag(group).messages)
+        away = results.rename(tmp_path / "away")
+        app.send_task("tracked", ["kept"])
+        with client.admin.dead_letters(group) as letters:
+            until(lambda: list(letters.read()))
+            assert (notes(tmp_path), ["outside its body" in each.reason for each in letters.read()]) == ([], [True])
+            away.rename(results)
+            assert [each.error for each in letters.redrive()] == [None]
+        until(lambda: notes(tmp_path) == ["kept"])
+
+
+def test_a_cold_shutdown_lets_a_solo_worker_finish_its_task(url, tmp_path):
+    with make_app(url) as app, running_worker(url, tmp_path, *QUICK) as worker:
+        app.send_task("wait", ["gate"])
+        until(lambda: notes(tmp_path))
+        worker.process.send_signal(signal.SIGQUIT)
+        until(lambda: "Cold shutdown" in worker.log or "cannot cancel" in worker.log)
+        (tmp_path / "gate").touch()
+        worker.process.wait(WITHIN_S)
+    assert notes(tmp_path) == ["gate:first", "gate:done"]
 
 
 def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_path: Path) -> None:

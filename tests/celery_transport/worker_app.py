@@ -65,3 +65,8 @@ def die():
 def exhaust():
     note("died")
     raise MemoryError
+
+
+@app.task(name="tracked", track_started=True)
+def tracked(word):
+    note(word)

@@ -477,9 +477,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if isinstance(self._unacked.get(delivery_tag), Lease):
             self._settle(delivery_tag, Outcome.ACK)
 
-    def task_undecodable(self, delivery_tag: int, error: Exception) -> None:
-        """Reject a message, so that the acknowledgement that follows has no effect."""
-        self._settle(delivery_tag, Outcome.REJECT, f"the worker cannot decode it: {error}")
+    def task_rejected(self, delivery_tag: int, reason: str) -> None:
+        """Reject a message from any thread, so that the acknowledgement that follows has no effect."""
+        self._settle(delivery_tag, Outcome.REJECT, reason)
 
     def task_killed(self, delivery_tag: int) -> None:
         """Note that requeueing this task uses an attempt."""

@@ -6,7 +6,7 @@ import sys
 from base64 import b64decode
 from collections.abc import Callable
 from datetime import datetime
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 from celery import signals
@@ -95,6 +95,7 @@ def _adapt(sender: Any, **_: Any) -> None:
     _controller = sender
     _watch_requests()
     _keep_undecodable()
+    _finish_uncancellable()
     for step in (Mingle, Gossip):  # Celery enables these only for listed transports
         step.compatible_transports = {*step.compatible_transports, "trimq"}
 
@@ -108,6 +109,41 @@ def _adapt(sender: Any, **_: Any) -> None:
         steps.add(PromptAcks)
 
 
+def _tell(message: Any, event: str, *args: str) -> None:
+    """Call a method of a message's channel, if that is trimq's."""
+    if (listener := getattr(getattr(message, "channel", None), event, None)) is not None:
+        listener(message.delivery_tag, *args)
+
+
+def _trace_in_process(trace: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Return the tracer's own error as the task's failure. Only the prefork pool would report it to the request."""
+    from billiard.einfo import ExceptionInfo
+
+    try:
+        return trace(*args, **options)
+    except Exception:
+        log.exception("a task failed outside its body")
+        return 1, ExceptionInfo(internal=True), None
+
+
+@cache
+def _finish_uncancellable() -> None:
+    """Let a task finish if its pool cannot cancel it. In a solo pool, that error would fail and acknowledge it."""
+    from celery.worker.request import Request
+
+    cancel = Request.cancel
+
+    def cancelling(request: Any, *args: Any, **options: Any) -> None:
+        try:
+            cancel(request, *args, **options)
+        except NotImplementedError:
+            if request.acknowledged:
+                raise
+            log.warning("this pool cannot cancel a task, so it keeps running", extra={"id": request.id})
+
+    Request.cancel = cancelling
+
+
 @cache
 def _keep_undecodable() -> None:
     """Make a message that cannot be decoded a dead letter. Celery logs and acknowledges it."""
@@ -116,8 +152,7 @@ def _keep_undecodable() -> None:
     on_decode_error = Consumer.on_decode_error
 
     def rejecting(consumer: Any, message: Any, exc: Exception) -> Any:
-        if (reject := getattr(getattr(message, "channel", None), "task_undecodable", None)) is not None:
-            reject(message.delivery_tag, exc)
+        _tell(message, "task_rejected", f"the worker cannot decode it: {exc}")
         return on_decode_error(consumer, message, exc)
 
     Consumer.on_decode_error = rejecting
@@ -126,31 +161,34 @@ def _keep_undecodable() -> None:
 @cache
 def _watch_requests() -> None:
     """Tell the channel how its tasks end. Celery requeues a killed task in the same way as one that asks for it."""
-    from celery.exceptions import TimeLimitExceeded, WorkerLostError
+    from billiard.einfo import ExceptionWithTraceback
+    from celery.app.trace import fast_trace_task, trace_task_ret
+    from celery.exceptions import TaskPredicate, Terminated, TimeLimitExceeded, WorkerLostError
     from celery.worker import state, strategy
     from celery.worker.request import Request
 
     acknowledge, on_failure, on_timeout = Request.acknowledge, Request.on_failure, Request.on_timeout
 
-    def tell(request: Any, event: str) -> None:
-        if (listener := getattr(request.message.channel, event, None)) is not None:
-            listener(request.message.delivery_tag)
-
     def acknowledging(request: Any) -> Any:
         if not request.acknowledged:
-            tell(request, "task_finished")
+            _tell(request.message, "task_finished")
         return acknowledge(request)
 
-    def failing(request: Any, exc_info: Any, *args: Any, **options: Any) -> Any:
-        error = getattr(exc_info.exception, "exc", exc_info.exception)
+    def failing(request: Any, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
+        error = exc_info.exception
+        if isinstance(error, ExceptionWithTraceback):
+            error = error.exc
         is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded | MemoryError | SystemExit)
         if is_killed and state.should_terminate is None:
-            tell(request, "task_killed")
-        return on_failure(request, exc_info, *args, **options)
+            _tell(request.message, "task_killed")
+        is_outside_body = getattr(exc_info, "internal", False) or not return_ok
+        if is_outside_body and not is_killed and not isinstance(error, TaskPredicate | Terminated | KeyboardInterrupt):
+            _tell(request.message, "task_rejected", f"it failed outside its body, before or after it ran: {error!r}")
+        return on_failure(request, exc_info, send_failed_event, return_ok)
 
     def timing_out(request: Any, soft: bool, *args: Any, **options: Any) -> Any:
         if not soft and state.should_terminate is None:
-            tell(request, "task_killed")
+            _tell(request.message, "task_killed")
         return on_timeout(request, soft, *args, **options)
 
     def settling(callback: Callable[..., Any]) -> Callable[..., Any]:
@@ -163,14 +201,17 @@ def _watch_requests() -> None:
             except BaseException:
                 if state.should_terminate is None and hasattr(request.message.channel, "task_killed"):
                     state.task_ready(request)
-                    tell(request, "task_killed")
+                    _tell(request.message, "task_killed")
                     request.reject(requeue=True)
                 raise
 
         return call
 
-    def create_request_class(*args: Any, **options: Any) -> Any:
-        made = create(*args, **options)
+    def create_request_class(base: Any, task: Any, pool: Any, *args: Any, **options: Any) -> Any:
+        if not pool.uses_semaphore:  # all pools but prefork
+            trace = fast_trace_task if task.app.use_fast_trace_task else trace_task_ret
+            options["trace"] = partial(_trace_in_process, options.get("trace") or trace)
+        made = create(base, task, pool, *args, **options)
         made.on_success, made.on_failure = settling(made.on_success), settling(made.on_failure)
         return made
 
