@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -95,6 +96,26 @@ def test_a_task_outlives_its_result_backends_outage(url, vhost, client, tmp_path
             away.rename(results)
             assert [each.error for each in letters.redrive()] == [None]
         until(lambda: notes(tmp_path) == ["kept"])
+
+
+@pytest.mark.parametrize("pool", ["gevent", further("prefork")])
+def test_a_worker_settles_every_task_while_its_result_backend_is_down(url, vhost, client, tmp_path, pool):
+    results, group = tmp_path / "results", f"{vhost}|celery"
+    results.mkdir()
+    options = ("--without-mingle", "-P", pool, "-c", "1")
+    with make_app(url) as app, running_worker(url, tmp_path, *options, BACKEND=f"file://{results}"):
+        app.send_task("note", ["linked"], link=app.signature("unsendable"), task_id="chain")
+        until(lambda: notes(tmp_path) and not client.admin.lag(group).messages)
+        results.rename(tmp_path / "away")
+        app.send_task("note", ["never"], expires=datetime(2020, 1, 1, tzinfo=UTC))
+        app.send_task("unknown", task_id="unknown")
+        app.send_task("refuse", task_id="refused")
+        app.send_task("wait", ["gate"], time_limit=1)  # Celery's default acknowledges it
+        until(lambda: not client.admin.lag(group).messages)
+        results.mkdir()
+    assert sorted(notes(tmp_path)) == ["gate:first", "linked", "refused"]
+    with client.admin.dead_letters(group) as letters:
+        assert sorted(each.keys[0] for each in letters.read()) == ["chain", "refused", "unknown"]
 
 
 def test_a_cold_shutdown_lets_a_solo_worker_finish_its_task(url, tmp_path):

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from celery import Celery, signals
+from celery.exceptions import OperationalError, Reject
 from kombu import Queue
 from kombu.common import Broadcast
 
@@ -70,3 +71,18 @@ def exhaust():
 @app.task(name="tracked", track_started=True)
 def tracked(word):
     note(word)
+
+
+@app.task(name="refuse")
+def refuse():
+    note("refused")
+    raise Reject(requeue=False)
+
+
+def route(name, *_, **__):
+    """Fail one task's sends at once, with the error that a long outage ends in."""
+    if name == "unsendable":
+        raise OperationalError("the broker is down")
+
+
+app.conf.task_routes = [route]

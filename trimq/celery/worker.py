@@ -96,6 +96,7 @@ def _adapt(sender: Any, **_: Any) -> None:
     _watch_requests()
     _keep_undecodable()
     _finish_uncancellable()
+    _discard_without_backend()
     for step in (Mingle, Gossip):  # Celery enables these only for listed transports
         step.compatible_transports = {*step.compatible_transports, "trimq"}
 
@@ -124,6 +125,49 @@ def _trace_in_process(trace: Callable[..., Any], *args: Any, **options: Any) -> 
     except Exception:
         log.exception("a task failed outside its body")
         return 1, ExceptionInfo(internal=True), None
+
+
+def _reason_to_keep(error: BaseException, exc_info: Any, *, is_returned: bool) -> str | None:
+    """Return why a failed task becomes a dead letter, or None if Celery's settings decide."""
+    from celery.exceptions import OperationalError, Reject, TaskPredicate, Terminated
+
+    if isinstance(error, Reject) and not error.requeue:  # Celery first stores a result, which can fail
+        return "rejected by the consumer"
+    if isinstance(error, TaskPredicate | Terminated | KeyboardInterrupt):
+        return None
+    if getattr(exc_info, "internal", False) or not is_returned:
+        return f"it failed outside its body, before or after it ran: {error!r}"
+    # Celery 5.7 reports this like an error of the body, and only the traceback's text survives a prefork pool.
+    if isinstance(error, OperationalError) and "in _dispatch_callbacks_and_chain" in exc_info.traceback:
+        return f"it ran, but the next task of its chain could not be sent: {error!r}"
+    return None
+
+
+@cache
+def _discard_without_backend() -> None:
+    """Keep the worker running if it cannot store the result of a revoked, expired or unregistered task."""
+    from celery.worker.consumer import Consumer
+    from celery.worker.request import Request
+
+    announce_revoked, on_unknown_task = Request._announce_revoked, Consumer.on_unknown_task
+
+    def announcing(request: Any, *args: Any, **options: Any) -> None:
+        try:
+            announce_revoked(request, *args, **options)
+        except Exception:
+            log.exception("cannot record that a task was revoked", extra={"id": request.id})
+            request.acknowledge()
+            request._already_revoked = True
+
+    def refusing(consumer: Any, body: Any, message: Any, exc: Exception) -> None:
+        try:
+            on_unknown_task(consumer, body, message, exc)
+        except Exception:
+            if not message.acknowledged:
+                raise
+            log.exception("cannot record that a task is not registered")
+
+    Request._announce_revoked, Consumer.on_unknown_task = announcing, refusing
 
 
 @cache
@@ -163,7 +207,7 @@ def _watch_requests() -> None:
     """Tell the channel how its tasks end. Celery requeues a killed task in the same way as one that asks for it."""
     from billiard.einfo import ExceptionWithTraceback
     from celery.app.trace import fast_trace_task, trace_task_ret
-    from celery.exceptions import TaskPredicate, Terminated, TimeLimitExceeded, WorkerLostError
+    from celery.exceptions import TimeLimitExceeded, WorkerLostError
     from celery.worker import state, strategy
     from celery.worker.request import Request
 
@@ -181,15 +225,21 @@ def _watch_requests() -> None:
         is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded | MemoryError | SystemExit)
         if is_killed and state.should_terminate is None:
             _tell(request.message, "task_killed")
-        is_outside_body = getattr(exc_info, "internal", False) or not return_ok
-        if is_outside_body and not is_killed and not isinstance(error, TaskPredicate | Terminated | KeyboardInterrupt):
-            _tell(request.message, "task_rejected", f"it failed outside its body, before or after it ran: {error!r}")
+        if not is_killed and (reason := _reason_to_keep(error, exc_info, is_returned=return_ok)):
+            _tell(request.message, "task_rejected", reason)
         return on_failure(request, exc_info, send_failed_event, return_ok)
 
     def timing_out(request: Any, soft: bool, *args: Any, **options: Any) -> Any:
         if not soft and state.should_terminate is None:
             _tell(request.message, "task_killed")
-        return on_timeout(request, soft, *args, **options)
+        try:
+            return on_timeout(request, soft, *args, **options)
+        except Exception:  # settle it as Celery would have after storing the failure
+            if not soft and getattr(request.task, "acks_on_timeout", request.task.acks_on_failure_or_timeout):
+                request.acknowledge()
+            elif not soft:
+                request.reject(requeue=True)
+            raise
 
     def settling(callback: Callable[..., Any]) -> Callable[..., Any]:
         """Celery leaves a task unsettled if its last callback raises. Its lease would be extended for ever."""
