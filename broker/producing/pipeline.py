@@ -271,8 +271,11 @@ class Pipeline:
     # --- steps
 
     def _priority(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
-        """Choose the queue by priority, unless the message has an order key or is an import."""
-        if topic is None or not topic.prioritised or imports.is_import(message.producer_group):
+        """Choose the queue by priority, unless the message has an order key or is an import that keeps its queue."""
+        if topic is None or not topic.prioritised:
+            return
+        is_redrive = not batch and message.producer_group.startswith(imports.REDRIVE_PREFIX)  # 0.3 mixes priorities
+        if imports.is_import(message.producer_group) and not is_redrive:
             return
         queues = set()
         for each in batch or (message,):

@@ -101,3 +101,17 @@ async def test_a_stored_key_keeps_its_extra_spaces(cluster, mq):
             await table.delete(key)
             assert not table
             await table.delete(key)
+
+
+@in_cluster(groups=1)
+async def test_a_redrive_to_a_priority_topic_keeps_the_priorities(cluster, mq):
+    await mq.admin.create_topic("p", queues=4, priority=True)
+    async with mq.pop("p", group="g", start=Start.FIRST) as consumer:
+        for priority in 0, 9, 1, 0, 3, 0:
+            await mq.send("p", "x", priority=priority)
+            async with await anext(consumer):
+                raise DeadLetter("declined")
+    await trio.sleep(2)
+    assert (await cluster.command("dlq", "redrive", "g", "--all", "--to", "topic")).ok
+    async with mq.pull() as reader:
+        assert [(await reader.bounds(queue))[1] for queue in await reader.queues("p")] == [6, 2, 0, 4]

@@ -53,7 +53,15 @@ from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, SendUnknown, 
 from trimq.logs import library_log
 from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
-from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, EXPIRES, FIRST_FAILURE, RETRIED_DLQ
+from trimq.message.properties import (
+    BROKER_OWNED,
+    DLQ_ERROR_TYPE,
+    DLQ_REASON,
+    EXPIRES,
+    FIRST_FAILURE,
+    RETRIED_DLQ,
+    priority_of,
+)
 from trimq.message.record import unpack_records
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -566,7 +574,8 @@ class DeadLetters:
         elif not has_origin:
             advice = "redrive it to its group, or resend it with trimq send"
             return BadRequest("the dead letter does not record its original topic", advice=advice)
-        message = Message(topic=topic, body=sent.body, flag=sent.flag)
+        priority = priority_of(properties) if queue is None else None  # it keeps the message out of batches
+        message = Message(topic=topic, body=sent.body, flag=sent.flag, priority=priority)
         if sent.body == letter.body:
             message = replace(message, id=letter.id)
         properties["UNIQ_KEY"] = message.id

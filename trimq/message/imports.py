@@ -2,7 +2,8 @@
 
 Redrive, restore, mirror and transit between replica groups are all imports. On the wire an import is an ordinary send,
 so it works against any RocketMQ broker and passes the same checks as a client's message. It differs in two ways: it
-carries none of the properties that a broker added to the original or acted on, and its queue is final.
+carries none of the properties that a broker added to the original or acted on, and its queue is final. Only a redrive
+to a priority topic is placed by the broker.
 """
 
 from __future__ import annotations
