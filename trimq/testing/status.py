@@ -135,7 +135,11 @@ async def _registered(client: RemotingClient, cluster: LocalCluster) -> dict[str
 
 async def _are_routed(client: RemotingClient, cluster: LocalCluster, groups: Iterable[str]) -> bool:
     """Return whether the name server knows these groups' leaders, or True if no name server was started."""
-    if (info := await _cluster_info(client, cluster)) is None:
+    info = await _cluster_info(client, cluster)
+    if info is None:
+        async with open_remoting_client(AnyioNetwork()) as plain:  # TLS may be configured only for the brokers
+            info = await _cluster_info(plain, cluster)
+    if info is None:
         return "namesrv" not in cluster.pids
     return all(name in info.brokerAddrTable and leader_of(info.brokerAddrTable[name]) for name in groups)
 

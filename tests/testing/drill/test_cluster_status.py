@@ -40,6 +40,23 @@ def test_a_cluster_is_ready_only_when_a_late_name_server_knows_its_leaders(tmp_p
                 assert [queue.group for queue in reader.queues("t")] == ["broker-a", "broker-b"]
 
 
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_a_cluster_with_tls_only_on_its_brokers_becomes_ready(tmp_path, monkeypatch) -> None:
+    assert CliRunner().invoke(main, ["certs", str(tmp_path), "127.0.0.1"]).exit_code == 0
+    monkeypatch.setenv("TRIMQ_CA", f"{tmp_path}/ca.pem")
+    tls = {"tls.server.certPath": f"{tmp_path}/127.0.0.1.pem", "tls.server.keyPath": f"{tmp_path}/127.0.0.1.key"}
+    with local_cluster(tmp_path / "cluster", groups=1, nodes=1, **tls) as cluster:
+        cluster.stop("namesrv")
+        conf = cluster.directory / "conf" / "namesrv.conf"
+        conf.write_text(conf.read_text().replace("\ntls.", "\n#tls."))
+        cluster.start("namesrv")
+        wait_ready_blocking(cluster)
+        monkeypatch.delenv("TRIMQ_CA")
+        with blocking.connect(cluster.namesrv_address) as mq:
+            assert mq.send("t", "x").offset == 0
+
+
 def test_status_distinguishes_healthy_unknown_and_unhealthy(tmp_path: Path) -> None:
     with local_cluster(tmp_path, groups=1) as cluster:
         assert status(cluster) == (0, "healthy", "")
