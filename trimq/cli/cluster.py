@@ -201,7 +201,7 @@ async def _wait_until_up(cluster: LocalCluster, demo: bool, starting: list[str])
             await wait_ready(client, cluster, all_replicas=True, but_deleted=not {*starting} & {*cluster.nodes})
         if timeout.cancelled_caught:
             raise ClusterError(
-                f"the name server did not report a leader for every replica group after {START_TIMEOUT_S:.0f} s: "
+                f"the replicas or the name server were not ready after {START_TIMEOUT_S:.0f} s: "
                 f"see {cluster.directory / 'logs'}"
             )
         if demo:
