@@ -355,6 +355,7 @@ class Wiring:
                 access,
                 QueueForwarder(config.broker_name, state, replicator, queues.owners).forward,
                 plain,
+                consuming.commits.mark_sender,
             )
         )
         logical.start_task = dispatcher.start_task

@@ -35,6 +35,7 @@ from trimq.remoting.server import Connection
 from trimq.wire.body.holds import NO_PROGRESS
 from trimq.wire.body.subscriptions import StartPolicy
 from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import FLAG_ONEWAY, FLAG_TOOL, Command
 from trimq.wire.headers.offset import UpdateOffsetHeader
 from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.requests import decode_update_offset
@@ -114,7 +115,7 @@ class OffsetCommits(Component):
         self._subscriptions.check_quota(header.consumer_group, [header.topic])
         self._counters.offsets_committed += 1
         newest_puller = self.pulled_last(*key, header.origin or reply.peer)
-        is_tool = self._is_tool(request, reply)
+        is_tool = self._is_tool(request.flag, header.origin, reply)
         if queue is not None:
             may_reset = (is_tool and not newest_puller) or self._replaces_reset(header, queue)
             if may_reset and self._set(request, reply, queue):
@@ -194,14 +195,23 @@ class OffsetCommits(Component):
         except (Refused, Overloaded):
             pass  # the next pull retries
 
-    def _is_tool(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bool:
+    def mark_sender(self, command: Command, reply: ReplyTo) -> Command:
+        """Return the request to forward. A tool's commit is marked, because only this replica sees its connection."""
+        is_commit = command.code == RequestCode.UPDATE_CONSUMER_OFFSET
+        if is_commit and self._is_tool(command.flag, command.ext.get("origin", ""), reply):
+            return replace(command, flag=command.flag | FLAG_TOOL)
+        return command
+
+    def _is_tool(self, flag: int, origin: str, reply: ReplyTo) -> bool:
         """Return whether the commit comes from a RocketMQ tool, which clones and resets offsets with plain updates.
 
-        A tool waits for the response, on a connection with no registered client. trimq's tools say so in the header.
+        A tool waits for the response, on a connection with no registered consumer. trimq's tools say so in the header.
         """
-        if request.is_oneway or client_of(reply) is not None or not isinstance(reply, Connection):
+        if flag & FLAG_ONEWAY:
             return False
-        return not request.header.origin and not self._clients.ids_of(reply)
+        if origin or not isinstance(reply, Connection):
+            return bool(flag & FLAG_TOOL)
+        return client_of(reply) is None and not self._clients.ids_of(reply)
 
     def _replaces_reset(self, header: UpdateOffsetHeader, queue: Queue) -> bool:
         """Return whether one of trimq's tools moves a group that has not followed its last reset yet."""

@@ -162,7 +162,9 @@ class Dispatcher(Component):
         access: Access,
         forward_to_owner: Callable[[Request, QueueElsewhere], Awaitable[Command | None]],
         plain_sends: PlainSends,
+        mark_sender: Callable[[Command, ReplyTo], Command],
     ) -> None:
+        self._mark_sender = mark_sender
         self._gatherer = SendGatherer(plain_sends, replicator.proposals, self._route)
         self._forward_to_owner = forward_to_owner
         self._task_count = self._task_bytes = 0
@@ -325,7 +327,8 @@ class Dispatcher(Component):
             self._bad_header(frame, reply, error)
             return
         except QueueElsewhere as queue:
-            self.start_task(Request(decode(frame), reply, len(frame)), partial(self._forward, queue))
+            command = self._mark_sender(decode(frame), reply)
+            self.start_task(Request(command, reply, len(frame)), partial(self._forward, queue))
             return
         except Refused as refusal:
             response = self._refused_frame(typed.opaque, typed.serialize, refusal)
@@ -468,7 +471,8 @@ class Dispatcher(Component):
         if forwarded:
             self._send(request, self._refused(request, self.not_available(NotLeading(self._replicator.leader))))
             return
-        whole = len(frame).to_bytes(4, "big") + frame
+        marked = self._mark_sender(request.command, reply)
+        whole = len(frame).to_bytes(4, "big") + frame if marked is request.command else encode(marked)
         send = send_id(request.command, born_host(reply.peer))
         if not self._forwarder.submit(whole, reply, oneway=request.oneway, send=send):
             self.busy += 1

@@ -17,7 +17,7 @@ from trimq.wire.body.route import ClusterInfo, MappingDetail, MappingItem, Topic
 from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
-from trimq.wire.command import Command
+from trimq.wire.command import FLAG_TOOL, Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader, LogicalHeader
 from trimq.wire.reasons import reason_ext
 from trimq.wire.requests import SEND_CODES
@@ -162,7 +162,7 @@ class Owners:
         ext = command.ext if self.lacks_account() else unsigned(command.ext)
         code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered or has no leader"
         for address in await self._addresses(topic, group):
-            invoke, sent = partial(self._invoke, address), replace(command, flag=0, ext=ext)
+            invoke, sent = partial(self._invoke, address), replace(command, flag=command.flag & FLAG_TOOL, ext=ext)
             try:
                 with trio.fail_after(REQUEST_TIMEOUT_S):
                     response = await (outlast_transfer(invoke, sent) if for_admin else invoke(sent))

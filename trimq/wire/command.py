@@ -24,6 +24,7 @@ from trimq.wire.frame import MAX_FRAME_BYTES
 __all__ = [
     "FLAG_ONEWAY",
     "FLAG_RESPONSE",
+    "FLAG_TOOL",
     "MAX_HEADER_BYTES",
     "MAX_RESPONSE_HEADER_BYTES",
     "Command",
@@ -38,6 +39,8 @@ __all__ = [
 
 FLAG_RESPONSE: Final = 1
 FLAG_ONEWAY: Final = 2
+FLAG_TOOL: Final = 1 << 16
+"""trimq extension: a broker forwards this commit for a RocketMQ tool. A header field would break the signature."""
 
 MAX_HEADER_BYTES: Final = 64 * 1024
 """The largest header a server accepts."""
