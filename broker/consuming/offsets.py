@@ -34,8 +34,8 @@ from broker.topics.queue import Queue
 from trimq.remoting.server import Connection
 from trimq.wire.body.holds import NO_PROGRESS
 from trimq.wire.body.subscriptions import StartPolicy
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import FLAG_ONEWAY, FLAG_TOOL, Command
+from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
+from trimq.wire.command import FLAG_TOOL, Command
 from trimq.wire.headers.offset import UpdateOffsetHeader
 from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.requests import decode_update_offset
@@ -56,6 +56,11 @@ __all__ = ["OffsetCommits"]
 FORGET_S = 60.0
 PULLERS_MAX = 262_144
 """The number of (consumer group, topic, queue) triples whose latest puller is tracked. The oldest are evicted."""
+_TWO_WAY_CONSUMERS = frozenset({(LanguageCode.GO, 317), (LanguageCode.JAVA, 121), (LanguageCode.OTHER, 479)})
+"""The language and protocol version of Go's client, ali-ons and trimq.js.
+
+Their commits are not oneway, and may precede the heartbeat on a new connection, so they would look like a tool's.
+"""
 _STARTS: dict[str, StartPolicy] = {"CONSUME_FROM_FIRST_OFFSET": "first", "CONSUME_FROM_LAST_OFFSET": "last"}
 
 
@@ -115,7 +120,7 @@ class OffsetCommits(Component):
         self._subscriptions.check_quota(header.consumer_group, [header.topic])
         self._counters.offsets_committed += 1
         newest_puller = self.pulled_last(*key, header.origin or reply.peer)
-        is_tool = self._is_tool(request.flag, header.origin, reply)
+        is_tool = self._is_tool(request, header.origin, reply)
         if queue is not None:
             may_reset = (is_tool and not newest_puller) or self._replaces_reset(header, queue)
             if may_reset and self._set(request, reply, queue):
@@ -198,19 +203,19 @@ class OffsetCommits(Component):
     def mark_sender(self, command: Command, reply: ReplyTo) -> Command:
         """Return the request to forward. A tool's commit is marked, because only this replica sees its connection."""
         is_commit = command.code == RequestCode.UPDATE_CONSUMER_OFFSET
-        if is_commit and self._is_tool(command.flag, command.ext.get("origin", ""), reply):
+        if is_commit and self._is_tool(command, command.ext.get("origin", ""), reply):
             return replace(command, flag=command.flag | FLAG_TOOL)
         return command
 
-    def _is_tool(self, flag: int, origin: str, reply: ReplyTo) -> bool:
+    def _is_tool(self, request: Command | TypedRequest[UpdateOffsetHeader], origin: str, reply: ReplyTo) -> bool:
         """Return whether the commit comes from a RocketMQ tool, which clones and resets offsets with plain updates.
 
         A tool waits for the response, on a connection with no registered consumer. trimq's tools say so in the header.
         """
-        if flag & FLAG_ONEWAY:
+        if request.is_oneway or (request.language, request.version) in _TWO_WAY_CONSUMERS:
             return False
         if origin or not isinstance(reply, Connection):
-            return bool(flag & FLAG_TOOL)
+            return bool(request.flag & FLAG_TOOL)
         return client_of(reply) is None and not self._clients.ids_of(reply)
 
     def _replaces_reset(self, header: UpdateOffsetHeader, queue: Queue) -> bool:
