@@ -8,6 +8,7 @@ from trimq.admin.api import Admin
 from trimq.admin.session import ReplicaAddress, in_parallel, optional
 from trimq.admin.topics import TopicInfo
 from trimq.console.arguments import Arguments, Row, needed
+from trimq.console.topics import queue_count
 
 __all__ = ["BrokerPages"]
 
@@ -47,6 +48,6 @@ class BrokerPages:
 
 def _definition(topic: TopicInfo) -> Row:
     first = next(iter(topic.brokers.values()))
-    row = {"name": topic.name, "queues": first.write_queues, "perm": topic.perm, "type": topic.type}
+    row = {"name": topic.name, "queues": queue_count(topic), "perm": topic.perm, "type": topic.type}
     others = ",".join(f"{key}={value}" for key, value in sorted(first.attributes.items()) if key != "message.type")
     return row | {"attributes": others} if others else row

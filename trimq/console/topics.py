@@ -15,7 +15,7 @@ from trimq.console.arguments import Arguments, Row, integer, matching, needed, p
 from trimq.console.traffic import Traffic, total
 from trimq.errors import Denied
 
-__all__ = ["TopicPages"]
+__all__ = ["TopicPages", "queue_count"]
 
 _SORT_KEYS: dict[str, Callable[[Row], Any]] = {
     "name": lambda row: row["name"].lower(),
@@ -88,7 +88,7 @@ class TopicPages:
                 {"queue": queue_text(it.queue), "first": it.first, "end": it.end, "last": it.last_ms} for it in queues
             ],
             "settings": {
-                "write": _queues_each(info),
+                "write": queue_count(info),
                 "perm": info.perm,
                 "permVaries": info.perm_varies,
                 "type": info.type,
@@ -120,10 +120,10 @@ class TopicPages:
     async def update_topic(self, arguments: Arguments) -> Row:
         """Apply only the changed settings, so that each replica group keeps its own queue count and permission."""
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
-        queues = integer(arguments, "queues", 0, 65_535, default=_queues_each(info))
+        queues = integer(arguments, "queues", 0, 65_535, default=queue_count(info))
         await self._admin.update_topic(
             info.name,
-            queues=None if queues == _queues_each(info) else queues,
+            queues=None if queues == queue_count(info) else queues,
             perm=integer(arguments, "perm", 0, 7) if arguments.get("perm") else None,
             attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
         )
@@ -145,8 +145,9 @@ class TopicPages:
         await self._admin.delete_topic(needed(arguments, "name"))
 
 
-def _queues_each(info: TopicInfo) -> int:
-    return next(iter(info.brokers.values())).write_queues
+def queue_count(info: TopicInfo) -> int:
+    """Return the count that forms and exports use: all logical queues, or the plain ones of the first replica group."""
+    return info.logical_queues or next(iter(info.brokers.values())).write_queues
 
 
 def _retention(info: TopicInfo) -> Row:
