@@ -13,7 +13,7 @@ from trimq.admin.session import in_parallel, optional
 from trimq.admin.topics import TopicInfo
 from trimq.console.arguments import Arguments, Row, integer, matching, needed, paged, queue_text
 from trimq.console.traffic import Traffic, total
-from trimq.errors import Denied
+from trimq.errors import BadRequest, Denied
 
 __all__ = ["TopicPages", "queue_count"]
 
@@ -89,6 +89,7 @@ class TopicPages:
             ],
             "settings": {
                 "write": queue_count(info),
+                "logical": bool(info.logical_queues),
                 "perm": info.perm,
                 "permVaries": info.perm_varies,
                 "type": info.type,
@@ -108,7 +109,10 @@ class TopicPages:
         """
         name = needed(arguments, "name")
         if arguments.get("replace") and await self._admin.topic_queues(name):
-            if arguments.get("perm") == str((await self._admin.topic_info(name)).perm):
+            info = await self._admin.topic_info(name)
+            if info.logical_queues:
+                arguments = {**arguments, "queues": str(info.logical_queues)}  # the import dialog says that they stay
+            if arguments.get("perm") == str(info.perm):
                 arguments = {**arguments, "perm": ""}  # importing an export must not reopen a drained replica group
             return await self.update_topic(arguments)
         queues, perm = integer(arguments, "queues", 1, 65_535, default=8), integer(arguments, "perm", 0, 7, default=6)
@@ -121,6 +125,8 @@ class TopicPages:
         """Apply only the changed settings, so that each replica group keeps its own queue count and permission."""
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
         queues = integer(arguments, "queues", 0, 65_535, default=queue_count(info))
+        if info.logical_queues and queues != info.logical_queues:
+            raise BadRequest(f"{info.name} has logical queues", advice=f"add some with trimq topic spread {info.name}")
         await self._admin.update_topic(
             info.name,
             queues=None if queues == queue_count(info) else queues,
