@@ -126,7 +126,10 @@ class TopicPages:
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
         queues = integer(arguments, "queues", 0, 65_535, default=queue_count(info))
         if info.logical_queues and queues != info.logical_queues:
-            raise BadRequest(f"{info.name} has logical queues", advice=f"add some with trimq topic spread {info.name}")
+            raise BadRequest(
+                f"{info.name} has logical queues",
+                advice=f"raise their number with trimq topic spread {info.name} --queues N",
+            )
         await self._admin.update_topic(
             info.name,
             queues=None if queues == queue_count(info) else queues,

@@ -66,7 +66,7 @@ const load = () => openDialog({
     field(t('File'), input('file', { type: 'file', accept: '.json,application/json', required: true })),
     state.reason ? note('bad', t('This is not a definitions file: {reason}', state)) : null,
     state.definitions ? note('plain', t('{topics} and {groups} will be created or updated. Nothing is deleted.', sizes(state.definitions))) : null,
-    state.definitions ? note('plain', t('Existing topics keep their retention, compaction and logical queues. Logical queues are created as plain ones, in each replica group. Of a consumer group, only the retry limit is imported.')) : null,
+    state.definitions ? note('plain', t('Existing topics keep their retention, compaction and logical queues. New topics get plain queues, with the exported number in each replica group. Of a consumer group, only the retry limit is imported.')) : null,
   ],
   run: async (form, { state: { definitions } }) => {
     for (const each of definitions.topics) await act('create_topic', { ...each, replace: 'yes' });
