@@ -1,6 +1,6 @@
 """Forwards leader-only requests to the leader at most once, or parks them while there is no leader.
 
-The client's frame is sent unchanged over the peer link, with the client's address. The response comes back as a frame
+The client's frame is sent as submitted over the peer link, with the client's address. The response returns as a frame
 with the client's opaque, and is written unchanged to the client's connection. Requests of one connection keep their
 order, because all parked requests are sent before newer ones and a link is FIFO.
 

@@ -5,7 +5,7 @@ once. Oversized requests are refused (`trimq.remoting.request_limits`), and if a
 `broker.server.access` removes unauthorized ones. Each remaining request is decoded and handled according to its code:
 
 - A *hot* handler responds synchronously, or passes the request to the admission, which responds on commit.
-- A leader-only request is forwarded to the leader as the raw frame.
+- A leader-only request is forwarded to the leader as the raw frame. Only a tool's commit gains a flag.
 - Requests that end transactions are served together, after the other requests of the read.
 - A request that may wait for other replica groups, or is forwarded to its queue's owner, gets its own task.
 - Any other request is queued in its worker pool.
@@ -462,7 +462,7 @@ class Dispatcher(Component):
             raise NotLeading(replicator.leader)
 
     def _forward_to_leader(self, frame: bytes, reply: ReplyTo, *, forwarded: bool) -> None:
-        """Forward a leader-only request to the leader as the raw frame, unless it was already forwarded."""
+        """Forward a leader-only request to the leader, unless it was already forwarded."""
         request = Request(decode(frame), reply, len(frame))
         if request.command.is_response:
             self._responded(reply, request.command)
