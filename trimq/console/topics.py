@@ -89,6 +89,7 @@ class TopicPages:
             ],
             "settings": {
                 "write": queue_count(info),
+                "writeVaries": _is_uneven(info),
                 "logical": bool(info.logical_queues),
                 "perm": info.perm,
                 "permVaries": info.perm_varies,
@@ -109,40 +110,58 @@ class TopicPages:
         """
         name = needed(arguments, "name")
         if arguments.get("replace") and await self._admin.topic_queues(name):
-            info = await self._admin.topic_info(name)
-            if info.logical_queues:
-                arguments = {**arguments, "queues": str(info.logical_queues)}  # the import dialog says that they stay
-            if arguments.get("perm") == str(info.perm):
-                arguments = {**arguments, "perm": ""}  # importing an export must not reopen a drained replica group
-            return await self.update_topic(arguments)
+            return await self._replace(await self._admin.topic_info(name), arguments)
         queues, perm = integer(arguments, "queues", 1, 65_535, default=8), integer(arguments, "perm", 0, 7, default=6)
         pairs = (each.partition("=") for each in arguments.get("attributes", "").split(",") if each)
         attributes = {key: value for key, _, value in pairs} | {"message.type": arguments.get("type") or None}
         await new_topic(self._admin, name, queues, attributes, perm=perm)
         return {"name": name}
 
+    async def _replace(self, info: TopicInfo, arguments: Arguments) -> Row:
+        """Apply an imported definition. The result has `varies` if the replica groups still differ from each other.
+
+        A definition has one value for all groups. If an export would have the same one now, each group keeps its own,
+        so that importing an export does not reopen a drained group or move keys to other queues.
+        """
+        keeps_queues = info.logical_queues or arguments.get("queues") == str(queue_count(info))
+        keeps_perm = arguments.get("perm") == str(info.perm)
+        if keeps_queues:
+            arguments = {**arguments, "queues": ""}
+        if keeps_perm:
+            arguments = {**arguments, "perm": ""}
+        done = await self._update(info, arguments)
+        varies = (keeps_queues and _is_uneven(info)) or (keeps_perm and info.perm_varies)
+        return done | {"varies": True} if varies else done
+
     async def update_topic(self, arguments: Arguments) -> Row:
-        """Apply only the changed settings, so that each replica group keeps its own queue count and permission."""
-        info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
-        queues = integer(arguments, "queues", 0, 65_535, default=queue_count(info))
-        if info.logical_queues and queues != info.logical_queues:
+        """Apply the settings in every replica group. Without `queues` or `perm`, each group keeps its own."""
+        return await self._update(await self._admin.topic_info(needed(arguments, "name")), arguments)
+
+    async def _update(self, info: TopicInfo, arguments: Arguments) -> Row:
+        queues = integer(arguments, "queues", 0, 65_535) if arguments.get("queues") else None
+        if queues == queue_count(info) and not _is_uneven(info):
+            queues = None  # keeps the queues that are only read
+        if info.logical_queues and queues is not None:
             raise BadRequest(
                 f"{info.name} has logical queues",
                 advice=f"raise their number with trimq topic spread {info.name} --queues N",
             )
+        kind = arguments.get("type", "")
+        has_kind = all(each.attributes.get("message.type", "") == kind for each in info.brokers.values())
         await self._admin.update_topic(
             info.name,
-            queues=None if queues == queue_count(info) else queues,
+            queues=queues,
             perm=integer(arguments, "perm", 0, 7) if arguments.get("perm") else None,
-            attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
+            attributes="" if has_kind else f"+message.type={kind}" if kind else "-message.type",
         )
         return {"name": info.name}
 
     async def set_retention(self, arguments: Arguments) -> None:
         """Set a topic's retention. An empty `age` or `size` removes that limit."""
         info = await self._admin.topic_info(needed(arguments, "name"))
-        age = arguments.get("age", "").strip() or (info.retention.age and "off")
-        size = arguments.get("size", "").strip() or (info.retention.queue_size and "off")
+        limits = [each.retention for each in info.brokers.values()]
+        age = arguments.get("age", "").strip() or (any(each.age for each in limits) and "off")
+        size = arguments.get("size", "").strip() or (any(each.queue_size for each in limits) and "off")
         if age or size:
             await self._admin.set_retention(info.name, age=age or None, queue_size=size or None)
 
@@ -157,6 +176,11 @@ class TopicPages:
 def queue_count(info: TopicInfo) -> int:
     """Return the count that forms and exports use: all logical queues, or the plain ones of the first replica group."""
     return info.logical_queues or next(iter(info.brokers.values())).write_queues
+
+
+def _is_uneven(info: TopicInfo) -> bool:
+    """Return whether the number of plain queues differs between replica groups."""
+    return not info.logical_queues and len({each.write_queues for each in info.brokers.values()}) > 1
 
 
 def _retention(info: TopicInfo) -> Row:

@@ -69,9 +69,14 @@ const load = () => openDialog({
     state.definitions ? note('plain', t('Existing topics keep their retention, compaction and logical queues. New topics get plain queues, with the exported number in each replica group. Of a consumer group, only the retry limit is imported.')) : null,
   ],
   run: async (form, { state: { definitions } }) => {
-    for (const each of definitions.topics) await act('create_topic', { ...each, replace: 'yes' });
+    const varying = [];
+    for (const each of definitions.topics) {
+      if ((await act('create_topic', { ...each, replace: 'yes' })).varies) varying.push(each.name);
+    }
     for (const each of definitions.groups) await act('create_group', each);
-    notify(t('{topics} and {groups} imported.', sizes(definitions)));
+    const imported = t('{topics} and {groups} imported.', sizes(definitions));
+    const names = varying.slice(0, 5).join(', ') + (varying.length > 5 ? ', …' : '');
+    notify(names ? `${imported} ${t('Queues or permissions still vary by replica group: {names}', { names })}` : imported);
   },
 });
 

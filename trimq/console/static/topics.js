@@ -21,7 +21,7 @@ function edit(name = '', was = {}) {
     body: () => [
       name ? null : field(t('Name'), input('name', { required: true, pattern: NAME_PATTERN, maxlength: 127 }), t('Letters, digits, - and _')),
       h('div.pair', {},
-        was.logical ? null : field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, value: was.write ?? 8 }), t('Limits how many consumers of a group can pull in parallel.')),
+        was.logical ? null : field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, ...(was.writeVaries ? { placeholder: t('varies by replica group') } : { value: was.write ?? 8 }) }), t('Limits how many consumers of a group can pull in parallel.')),
         field(t('Permission'), select('perm', [6, 4, 2, ...(permOf(was) ? [] : [permOf(was)])].map((each) => [each, permission(each)]), permOf(was)))),
       field(t('Message type'), select('type', [['', t('any')], ...[...new Set([...TYPES, was.type || 'NORMAL'])].map((each) => [each])], was.type ?? ''), t('RocketMQ 5 accepts only messages of this type.')),
     ],
