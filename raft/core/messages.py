@@ -243,7 +243,7 @@ class Ready(Struct):
     acknowledged: int = 0
     """Highest index that may now be acknowledged to clients, or 0 if it is unchanged."""
     rewind: EntryId | None = None
-    """If set, the host must rewind the store to this entry, after which committed entries conflict with the leader's.
+    """If set, the host must rewind the store to this entry, after which its log conflicts with the leader's.
 
     Reported once. The core accepts no more entries from that leader until it is restarted.
     """

@@ -966,8 +966,8 @@ class RaftCore:
     def _take(self, request: AppendRequest) -> bool:
         """Append the new entries, truncating any that conflict (step 5 in the module docstring).
 
-        Return False if the log has diverged, or if a conflict at or below `commit` requires rewinding the store
-        (`Ready.rewind`).
+        Return False if the log has diverged, or if the conflicting entries may have been acknowledged, so that the
+        store must be rewound (`Ready.rewind`).
         """
         entries, skip = request.entries, 0
         for entry in entries:
@@ -988,7 +988,7 @@ class RaftCore:
         truncate_at = None
         if fresh[0].index <= self.log.last.index:
             after = fresh[0].index - 1
-            if after < self.commit and not self.rules.keeps_committed(self):
+            if not self.rules.keeps_committed(self):  # even above `commit`, which a restart may have lowered
                 self._rewind = self.log.entry_id(after)
                 return False
             truncate_at = self._truncate_after(after)

@@ -172,8 +172,7 @@ class Rules:
         """Return whether Leader Completeness holds: every later leader has the entries that are committed here.
 
         This fails if a single replica acknowledged an entry and another was then promoted to master. The core then
-        handles a conflict in the committed log by requesting a `Ready.rewind`, instead of treating it as a broken
-        invariant.
+        handles every conflict with the leader's log by requesting a `Ready.rewind`.
         """
         return True
 

@@ -165,14 +165,15 @@ async def test_an_unacknowledged_tail_is_no_divergence(
         assert await bodies(site) == []
 
 
-async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock: MockClock) -> None:
+@pytest.mark.parametrize("alone", [[b"last"], [b"alone 1", b"alone 2"]])
+async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock: MockClock, alone) -> None:
     async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
         master, slave = cluster.nodes
         async with open_user(cluster.world, master.replica().address) as user:
             assert (await user.send("T", b"shared")).code == 0
             await trio.sleep(1)
             await slave.kill()
-            for body in (b"alone 1", b"alone 2"):
+            for body in alone:
                 assert (await user.send("T", body)).code == 0
         await master.kill()
         await slave.start()
@@ -182,7 +183,7 @@ async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clo
         await until(lambda: len(in_sync(cluster)) == 2, 60)
         ((path, _),) = master.replica().replicator.status().diverged
         saved = unpack_records(await read_whole(cluster.world.disk("n0/broker-a"), path))
-        assert [bytes(record.body) for record in saved] == [b"alone 1", b"alone 2"]
+        assert [bytes(record.body) for record in saved] == alone
 
 
 @asynccontextmanager

@@ -159,7 +159,8 @@ async def test_a_promoted_slave_has_all_acknowledged_entries_and_the_old_master_
         await c.settled("g")
         for replica in c.replicas("g"):
             assert applied(replica) == [*sent, b"new"]
-        assert not c.machines["n0"].failures
+        (reopened,) = c.machines["n0"].failures  # after a restart, it cannot tell what it had acknowledged
+        assert reopened.startswith("rewound to entry")
 
 
 async def test_a_promotion_reports_what_is_missing(autojump_clock: MockClock) -> None:

@@ -19,7 +19,7 @@ This does not help a *damaged* replica, which lacks entries in the middle of its
 The same command resolves the other side of such a loss. A replica that returns with the abandoned entries has diverged:
 its committed entries conflict with the group's. Once the loss is accepted, it installs a peer's log.
 
-**Rewinding** (`rewind_store`) rolls a store back to before an entry that was dispatched here but is no longer part of
+**Rewinding** (`rewind_store`) rolls a store back to before an entry that may have been served but is not part of
 the group's history. A master can acknowledge and serve entries on its own (under `async`, or with too few slaves in
 sync). If another replica is then promoted, the old master's tail is abandoned. Its log is truncated like any
 follower's, but to before the applied state, so the tables and indexes must be rebuilt: from an older snapshot that is
