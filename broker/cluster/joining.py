@@ -1,9 +1,9 @@
 """Discovery of master-slave replicas through the name servers: bootstrapping a group, joining it, finding a new master.
 
-An empty master bootstraps its group only if no replica registered under its brokerName holds data. Otherwise a master
-that lost its disk would start a second history. It polls for two seconds first, since the other replicas may be
-starting too. An empty slave, or a replica that has had no master for a while, looks up the master and sends it a join
-request. A waiting replica periodically logs what it is waiting for.
+An empty master bootstraps its group only once every replica that it has seen registered under its brokerName has
+responded that it is empty too. Otherwise a master that lost its disk would start a second history. It polls for two
+seconds first, since the other replicas may be starting too. An empty slave, or a replica that has had no master for a
+while, looks up the master and sends it a join request. A waiting replica periodically logs what it is waiting for.
 
 An empty Raft replica only looks up the present members, because those in its configuration may all have left or lost
 their disks. Once it has found one, it forms no group. Unlike a master, it does not need a name server to respond.
@@ -78,6 +78,8 @@ class Joining:
         self._next_log_at = 0.0
         self._role_changed = trio.Event()
         self._alone_since = trio.current_time()
+        self._may_have_data: set[str] = set()
+        """The addresses of the replicas that an empty master has seen registered, and does not know to be empty."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Search for the other replicas whenever there is no master, until cancelled."""
@@ -147,6 +149,8 @@ class Joining:
             self._alone_since = trio.current_time()
             return
         statuses = [status for address in others if (status := await self._status(address)) is not None]
+        if config.broker_id == 0 and not replicator.formed:
+            await self._look_for_data(others)
         leading = [status for status in statuses if status["ready"]]
         if leading:
             await self._join(max(leading, key=lambda status: int(status["term"])))
@@ -155,6 +159,12 @@ class Joining:
         elif any(status["formed"] for status in statuses):
             names = ", ".join(status["node"] for status in statuses if status["formed"])
             self._log(f"this replica group has no master, but its data is on {names}: promote a replica that holds it")
+        elif self._may_have_data:
+            names = ", ".join(sorted(self._may_have_data))
+            self._log(
+                f"this store is empty, but its replica group may have data on {names}: "
+                "promote a replica that holds it, or restart this master if they are gone for good"
+            )
         elif config.broker_id == 0:
             if not self._has_name_servers or trio.current_time() - self._alone_since >= FOUND_S:
                 replicator.may_found = True
@@ -162,6 +172,11 @@ class Joining:
         else:
             self._log("waiting for the master of this replica group")
         self._alone_since = trio.current_time()
+
+    async def _look_for_data(self, registered: Sequence[str]) -> None:
+        asked = self._may_have_data.union(registered)
+        responses = await greet(self._client.invoke, self._config.broker_name, sorted(asked), REQUEST_TIMEOUT_S)
+        self._may_have_data = asked - {address for address, hello in responses.items() if "lineage" not in hello.ext}
 
     async def _others(self) -> list[str] | None:
         """Return the client addresses of the other registered replicas, or None if no name server responds."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import random
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from broker.config import BrokerConfig, Strategy
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import (
+    NAMESRV,
     Cluster,
     Node,
     equal,
@@ -22,7 +24,8 @@ from tests.broker.machines import (
     slave_config,
     until,
 )
-from tests.broker.support import World, drained, messages, open_user
+from tests.broker.support import LoopClock, World, drained, messages, open_user
+from trimq.client.client import open_client
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import SetStrategyHeader
 from trimq.wire.headers.offset import QueryOffsetHeader, UpdateOffsetHeader
@@ -200,6 +203,31 @@ async def test_a_master_with_an_empty_disk_does_not_begin_a_second_history(
         await equal(cluster)
         async with open_user(cluster.world, old.replica().address) as user:
             assert [m.body for m in await drained(user, "T", 0, 1)] == [b"kept"]
+
+
+@pytest.mark.parametrize("slave_is", ["stopped later", "wiped later", "unreachable", "asking for a login"])
+async def test_an_empty_master_waits_until_its_slave_is_known_to_be_empty(autojump_clock, slave_is) -> None:
+    async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
+        old, slave = cluster.nodes
+        if slave_is == "asking for a login":
+            async with open_client(
+                NAMESRV, cluster.world.at("10.0.0.1"), LoopClock(), random.Random(0), client_id="a"
+            ) as mq:
+                await mq.admin.create_account("root", admin=True)
+        await equal(cluster)
+        await old.kill()
+        del cluster.world.disks["n0/broker-a"]
+        if slave_is == "unreachable":
+            cluster.world.network.partition("10.0.0.2", ["10.0.0.1"])
+        await old.start()
+        await trio.sleep(10)
+        await slave.kill()
+        await trio.sleep(30)
+        assert not replicator(old).formed
+        if slave_is == "wiped later":
+            del cluster.world.disks["n1/broker-a"]
+            await slave.start()
+            await until(lambda: len(in_sync(cluster)) == 2, 20)
 
 
 async def test_a_second_slave_with_the_same_id_is_refused(
