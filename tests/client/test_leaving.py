@@ -72,6 +72,17 @@ def test_a_handler_that_exits_ends_the_program_with_its_status(namesrv: str, fre
     assert caught.value.code == 3
 
 
+@pytest.mark.parametrize("kind", ["subscribe", "pop"])
+def test_a_blocking_handler_that_exits_leaves_the_client_able_to_close(namesrv: str, fresh: Names, kind: str) -> None:
+    topic, group = fresh("t"), fresh("g")
+    with blocking.connect(namesrv) as mq:
+        mq.send(topic, b"x")
+        opening = getattr(mq, kind)(topic, group=group, start=Start.FIRST, max_attempts=1)
+        with pytest.raises(SystemExit, match="3"), opening as consumer:
+            consumer.run(lambda _: sys.exit(3))
+        assert mq.admin.lag(group).messages == 0
+
+
 def test_an_interrupt_in_a_threads_loop_propagates(namesrv: str, fresh: Names) -> None:
     topic = fresh("t")
 

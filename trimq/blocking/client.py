@@ -61,6 +61,7 @@ from trimq.client.push_consumer import PushConsumer as AsyncPushConsumer
 from trimq.client.request_reply import Reply
 from trimq.client.requests import Pulled
 from trimq.client.table import Table as AsyncTable
+from trimq.client.timing import interrupt_in
 from trimq.client.transactions import Transaction as AsyncTransaction
 from trimq.errors import TrimqError
 from trimq.message.allocation import AllocationStrategy, Averagely
@@ -103,13 +104,19 @@ def _run_in_threads(
     async def in_thread(message: AsyncReceived) -> None:
         await anyio.to_thread.run_sync(call_plain, handler, Received(message, portal), limiter=limiter)
 
-    async def serve() -> None:
-        with anyio.move_on_after(timeout):
-            await run(in_thread)
+    async def serve() -> BaseException | None:
+        exiting = None
+        try:
+            with anyio.move_on_after(timeout):
+                await run(in_thread)
+        except* SystemExit as exits:  # it would stop the event loop, which has yet to close the consumer
+            exiting = interrupt_in(exits)
+        return exiting
 
     future = portal.portal.start_task_soon(serve)
     try:
-        future.result()
+        if exiting := future.result():
+            raise exiting
     finally:
         future.cancel()
 

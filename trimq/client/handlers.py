@@ -48,6 +48,7 @@ async def run_handlers(
     handle = as_handler(handler, concurrency)
     limit = TimeLimit(timeout)
     working = concurrency
+    exits: list[SystemExit] = []
     watching, cancelled = anyio.CancelScope(), anyio.get_cancelled_exc_class()
     is_being_cancelled = cancellation_test()
 
@@ -74,16 +75,25 @@ async def run_handlers(
         if not working:
             watching.cancel()
 
+    async def work_until_exit() -> None:
+        try:
+            await worker()
+        except SystemExit as exiting:  # under asyncio, a task that raises it stops the event loop
+            exits.append(exiting)
+            tasks.cancel_scope.cancel()
+
     async def watch() -> None:
         with watching:
             await limit.enforce(tasks)
 
     async with anyio.create_task_group() as tasks:
         for _ in range(concurrency):
-            tasks.start_soon(worker)
+            tasks.start_soon(work_until_exit)
         if timeout != inf:
             tasks.start_soon(watch)
         task_status.started()
+    if exits:
+        raise exits[0]
 
 
 class InProcess(Generic[K, V]):
