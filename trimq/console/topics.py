@@ -118,10 +118,10 @@ class TopicPages:
         return {"name": name}
 
     async def _replace(self, info: TopicInfo, arguments: Arguments) -> Row:
-        """Apply an imported definition. The result has `varies` if the replica groups still differ from each other.
+        """Apply an imported definition. The result has `varies` if a replica group keeps another value.
 
-        A definition has one value for all groups. If an export would have the same one now, each group keeps its own,
-        so that importing an export does not reopen a drained group or move keys to other queues.
+        If an export would have the same queue count or permission now, each group keeps its own, so that importing an
+        export does not reopen a drained group or move keys to other queues. The type applies to all groups.
         """
         keeps_queues = info.logical_queues or arguments.get("queues") == str(queue_count(info))
         keeps_perm = arguments.get("perm") == str(info.perm)

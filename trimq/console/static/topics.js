@@ -15,18 +15,20 @@ const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t(
 const permOf = (topic) => (topic.permVaries ? '' : topic.perm ?? 6);
 
 function edit(name = '', was = {}) {
+  let queuesEdited = false;
   openDialog({
     title: name ? t('Edit {name}', { name }) : t('Create topic'),
     button: name ? t('Save') : t('Create'),
     body: () => [
       name ? null : field(t('Name'), input('name', { required: true, pattern: NAME_PATTERN, maxlength: 127 }), t('Letters, digits, - and _')),
       h('div.pair', {},
-        was.logical ? null : field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, ...(was.writeVaries ? { placeholder: t('varies by replica group') } : { value: was.write ?? 8 }) }), t('Limits how many consumers of a group can pull in parallel.')),
+        was.logical ? null : field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, oninput: () => { queuesEdited = true; }, ...(was.writeVaries ? { placeholder: t('varies by replica group') } : { value: was.write ?? 8 }) }), t('Limits how many consumers of a group can pull in parallel.')),
         field(t('Permission'), select('perm', [6, 4, 2, ...(permOf(was) ? [] : [permOf(was)])].map((each) => [each, permission(each)]), permOf(was)))),
       field(t('Message type'), select('type', [['', t('any')], ...[...new Set([...TYPES, was.type || 'NORMAL'])].map((each) => [each])], was.type ?? ''), t('RocketMQ 5 accepts only messages of this type.')),
     ],
     run: async (form) => {
       if (name && form.perm === String(permOf(was))) delete form.perm; // a drain may have begun since
+      if (name && !queuesEdited) delete form.queues;
       const done = await act(name ? 'update_topic' : 'create_topic', { name, ...form });
       notify(t('{name} was saved.', done));
       go('topics', done.name);
