@@ -24,9 +24,9 @@ HEAD = """\
 <!-- written by `python -m tests.docs.commands` -->
 
 Arguments in brackets are optional, and those that end in `...` can be repeated. Use `-h` for details.
-Commands that connect to a cluster take `-n HOST:PORT` and [`--context NAME`](operations.md#contexts), and most take
-`--json`. The exit status is 0 on success, 1 on failure, 2 for incorrect usage, and 130 after Ctrl-C
-(0 for brokers, name servers and `run`).
+Commands that connect to a cluster, except `cluster` and `drill`, take `-n HOST:PORT` and
+[`--context NAME`](operations.md#contexts), and most take `--json`. The exit status is 0 on success, 1 on failure, 2 for
+incorrect usage or an inconclusive `drill`, and 130 after Ctrl-C (0 for brokers, name servers and `run`).
 
 ## Servers
 
