@@ -10,7 +10,7 @@ checks that:
 - all replicas hold the same messages at the same offsets, with no duplicates and none that was never sent;
 - under `sync` with SYNC_FLUSH, every acknowledged message (code 0) is stored, whatever the faults;
 - under `async` the same holds unless a promotion was forced, which may lose the messages acknowledged since the
-  promoted replica was last in sync;
+  promoted replica was last in sync; those must have been saved as diverged messages;
 - a new message is acknowledged with code 0.
 """
 
@@ -28,9 +28,11 @@ import trio
 from broker.config import FlushDiskType, Strategy
 from broker.replication.promotion import PromotionRefused
 from broker.replication.replicator import RaftReplicator
+from broker.store.fs import read_whole
 from tests.broker.machines import Cluster, Node, in_sync, node_ip, open_master_slave, until
 from tests.broker.support import drained, open_user
 from trimq.errors import TrimqError
+from trimq.message.record import unpack_records
 from trimq.sim.deterministic import VirtualClock, run_deterministic
 from trimq.wire.codes import ResponseCode
 
@@ -267,8 +269,20 @@ class Run:
         lost = [body for body, acked in self.sent.items() if acked and body not in stored]
         if lost and not (self.strategy is Strategy.ASYNC and self.forced):
             self.violations.append(f"acknowledged and lost: {lost[:3]} and {len(lost)} in all")
+        elif unsaved := sorted(set(lost) - await saved_bodies(cluster)):
+            self.violations.append(f"lost by force and not saved: {unsaved[:3]} and {len(unsaved)} in all")
         self.reached["acked"] += sum(self.sent.values())
         self.reached["lost by force"] += len(lost)
+
+
+async def saved_bodies(cluster: Cluster) -> set[bytes]:
+    """Return the bodies of the diverged messages that the replicas report."""
+    bodies: set[bytes] = set()
+    for node in cluster.nodes:
+        for path, _ in node.replica().replicator.status().diverged:
+            saved = await read_whole(cluster.world.disk(f"n{node.number}/broker-a"), path)
+            bodies |= {bytes(record.body) for record in unpack_records(saved)}
+    return bodies
 
 
 def replicator(node: Node) -> RaftReplicator | None:
