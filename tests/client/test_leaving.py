@@ -72,6 +72,23 @@ def test_a_handler_that_exits_ends_the_program_with_its_status(namesrv: str, fre
     assert caught.value.code == 3
 
 
+@BACKENDS
+def test_a_consumer_in_the_background_commits_after_its_handler_exits(namesrv: str, fresh: Names, backend: str) -> None:
+    topic, group = fresh("t"), fresh("g")
+
+    async def main() -> None:
+        async with connect(namesrv) as mq:
+            await mq.send(topic, b"x")
+            opening = mq.subscribe(topic, group=group, start=Start.FIRST, max_attempts=1)
+            async with opening as consumer, anyio.create_task_group() as tasks:
+                tasks.start_soon(consumer.run, lambda _: sys.exit(3))
+
+    with pytest.raises(SystemExit, match="3"):
+        anyio.run(main, backend=backend)
+    with blocking.connect(namesrv) as mq:
+        assert mq.admin.lag(group).messages == 0
+
+
 @pytest.mark.parametrize("kind", ["subscribe", "pop"])
 def test_a_blocking_handler_that_exits_leaves_the_client_able_to_close(namesrv: str, fresh: Names, kind: str) -> None:
     topic, group = fresh("t"), fresh("g")

@@ -93,7 +93,7 @@ async def run_handlers(
             tasks.start_soon(watch)
         task_status.started()
     if exits:
-        raise exits[0]
+        raise BaseExceptionGroup("a handler exited", exits)
 
 
 class InProcess(Generic[K, V]):
