@@ -150,7 +150,7 @@ class Joining:
             return
         statuses = [status for address in others if (status := await self._status(address)) is not None]
         if config.broker_id == 0 and not replicator.formed:
-            await self._look_for_data(others)
+            await self._look_for_data(others, statuses)
         leading = [status for status in statuses if status["ready"]]
         if leading:
             await self._join(max(leading, key=lambda status: int(status["term"])))
@@ -163,7 +163,8 @@ class Joining:
             names = ", ".join(sorted(self._may_have_data))
             self._log(
                 f"this store is empty, but its replica group may have data on {names}: "
-                "promote a replica that holds it, or restart this master if they are gone for good"
+                "promote a replica that holds it, or restart this master if they are gone for good. "
+                "If the cluster has accounts, joining needs innerClientAuthenticationCredentials"
             )
         elif config.broker_id == 0:
             if not self._has_name_servers or trio.current_time() - self._alone_since >= FOUND_S:
@@ -173,10 +174,11 @@ class Joining:
             self._log("waiting for the master of this replica group")
         self._alone_since = trio.current_time()
 
-    async def _look_for_data(self, registered: Sequence[str]) -> None:
-        asked = self._may_have_data.union(registered)
+    async def _look_for_data(self, registered: Sequence[str], statuses: Sequence[Mapping[str, Any]]) -> None:
+        """Update `_may_have_data`. A status may need a login, and before 0.4 HELLO says nothing about the store."""
+        asked = self._may_have_data.union(registered) - {each["address"] for each in statuses if not each["formed"]}
         responses = await greet(self._client.invoke, self._config.broker_name, sorted(asked), REQUEST_TIMEOUT_S)
-        self._may_have_data = asked - {address for address, hello in responses.items() if "lineage" not in hello.ext}
+        self._may_have_data = asked - {address for address, hello in responses.items() if "empty" in hello.ext}
 
     async def _others(self) -> list[str] | None:
         """Return the client addresses of the other registered replicas, or None if no name server responds."""

@@ -333,6 +333,8 @@ class ClientProcessor(Component):
             if self._store.log.lacks_start:
                 ext["incomplete"] = "true"
             ext["recovered"] = str(self._replicator.identity.recovered)
+        else:
+            ext["empty"] = "true"
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())
 
     def _evict_unauthorised(self) -> None:
