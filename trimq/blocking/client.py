@@ -21,6 +21,7 @@ from trimq.client.handlers import check_concurrency
 from trimq.client.model import Suspend
 from trimq.client.options import DEFAULT_PRODUCER, SendingOptions
 from trimq.client.telemetry import Operation
+from trimq.client.timing import interrupt_in
 from trimq.client.transactions import Outcome
 from trimq.outbox import open_relay
 
@@ -61,7 +62,6 @@ from trimq.client.push_consumer import PushConsumer as AsyncPushConsumer
 from trimq.client.request_reply import Reply
 from trimq.client.requests import Pulled
 from trimq.client.table import Table as AsyncTable
-from trimq.client.timing import interrupt_in
 from trimq.client.transactions import Transaction as AsyncTransaction
 from trimq.errors import TrimqError
 from trimq.message.allocation import AllocationStrategy, Averagely
