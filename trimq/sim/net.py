@@ -312,7 +312,7 @@ class SimNetwork:
         if self.thin:
             rate = self.thin.get((pipe.source, pipe.target))
             if rate is not None:  # queued after the connection's data in flight
-                arrives = max(arrives, pipe.arrives_at + len(data) / rate)
+                arrives = max(arrives, pipe.arrives_at) + len(data) / rate
         pipe.arrives_at = max(pipe.arrives_at, arrives)
         self._push(pipe.arrives_at, pipe, kind, data)
 
