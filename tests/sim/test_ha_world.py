@@ -18,6 +18,12 @@ def test_the_promises_of_a_strategy_hold(strategy: Strategy) -> None:
     assert all(run.reached["acked"] > 20 for run in runs)
 
 
+def test_what_a_forced_promotion_loses_is_saved() -> None:
+    run = simulate(4, Strategy.ASYNC)
+    assert run.violations == []
+    assert run.reached["lost by force"]
+
+
 @pytest.mark.long
 def test_the_same_seed_gives_the_same_run() -> None:
     first, second = simulate(3, Strategy.SYNC), simulate(3, Strategy.SYNC)
