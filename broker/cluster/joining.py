@@ -1,9 +1,10 @@
 """Discovery of master-slave replicas through the name servers: bootstrapping a group, joining it, finding a new master.
 
 An empty master bootstraps its group only once every replica that it has seen registered under its brokerName has
-responded that it is empty too. Otherwise a master that lost its disk would start a second history. It polls for two
-seconds first, since the other replicas may be starting too. An empty slave, or a replica that has had no master for a
-while, looks up the master and sends it a join request. A waiting replica periodically logs what it is waiting for.
+responded that it is empty too. Otherwise a master that lost its disk would start a second history. A master that never
+responds may be the one that it replaces, and counts only while it is registered. The empty master polls for two seconds
+first, since the other replicas may be starting too. An empty slave, or a replica that has had no master for a while,
+looks up the master and sends it a join request. A waiting replica periodically logs what it is waiting for.
 
 An empty Raft replica only looks up the present members, because those in its configuration may all have left or lost
 their disks. Once it has found one, it forms no group. Unlike a master, it does not need a name server to respond.
@@ -80,6 +81,8 @@ class Joining:
         self._alone_since = trio.current_time()
         self._may_have_data: set[str] = set()
         """The addresses of the replicas that an empty master has seen registered, and does not know to be empty."""
+        self._silent_masters: set[str] = set()
+        """Those of them that have only been registered as master, and have never responded."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Search for the other replicas whenever there is no master, until cancelled."""
@@ -174,17 +177,19 @@ class Joining:
             self._log("waiting for the master of this replica group")
         self._alone_since = trio.current_time()
 
-    async def _look_for_data(self, registered: Sequence[str], statuses: Sequence[Mapping[str, Any]]) -> None:
+    async def _look_for_data(self, registered: Mapping[str, int | None], statuses: Sequence[Mapping[str, Any]]) -> None:
         """Update `_may_have_data`. A status may need a login, and before 0.4 HELLO says nothing about the store."""
-        asked = self._may_have_data.union(registered) - {each["address"] for each in statuses if not each["formed"]}
+        remembered = self._may_have_data - self._silent_masters
+        asked = remembered.union(registered) - {each["address"] for each in statuses if not each["formed"]}
         responses = await greet(self._client.invoke, self._config.broker_name, sorted(asked), REQUEST_TIMEOUT_S)
         self._may_have_data = asked - {address for address, hello in responses.items() if "empty" in hello.ext}
+        self._silent_masters = {each for each in asked.difference(remembered, responses) if registered[each] == 0}
 
-    async def _others(self) -> list[str] | None:
-        """Return the client addresses of the other registered replicas, or None if no name server responds."""
+    async def _others(self) -> dict[str, int | None] | None:
+        """Return the broker ids of the other registered replicas by address, or None if no name server responds."""
         if not self._has_name_servers:
-            return []
-        found: dict[str, None] = {}
+            return {}
+        found: dict[str, int | None] = {}
         responded = False
         request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
         for server in self._name_servers():
@@ -194,10 +199,10 @@ class Joining:
             responded = True
             group = ClusterInfo.from_json(response.body).brokerAddrTable.get(self._config.broker_name)
             if group is not None:
-                found |= dict.fromkeys(address for _id, address in sorted(group.brokerAddrs.items()))
+                found |= {address: broker_id for broker_id, address in sorted(group.brokerAddrs.items())}
                 found |= dict.fromkeys(group.rivalAddrs or ())
         found.pop(self._address, None)
-        return list(found) if responded else None
+        return found if responded else None
 
     async def _status(self, address: str) -> dict[str, Any] | None:
         """Return the status that the replica at an address reports, or None if there is no valid response."""

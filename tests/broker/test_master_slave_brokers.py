@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.config import BrokerConfig, Strategy
+from broker.config import BrokerConfig, BrokerRole, Strategy
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import (
@@ -228,6 +228,22 @@ async def test_an_empty_master_waits_until_its_slave_is_known_to_be_empty(autoju
             del cluster.world.disks["n1/broker-a"]
             await slave.start()
             await until(lambda: len(in_sync(cluster)) == 2, 20)
+
+
+async def test_a_lost_lone_master_is_replaced_at_another_address_without_a_restart(autojump_clock) -> None:
+    async with open_master_slave(Strategy.ASYNC, slaves=0) as cluster:
+        (old,), new = cluster.nodes, Node(cluster, 1)
+        await trio.sleep(1)
+        cluster.world.network.partition(old.ip, [new.ip, NAMESRV.partition(":")[0]])
+        cluster.changes.update(broker_id=0, broker_role=BrokerRole.ASYNC_MASTER)
+        await new.start()
+        await trio.sleep(5)
+        assert not replicator(new).formed
+        await trio.sleep(130)
+        assert await registered(cluster) == {0: new.replica().address}
+        async with open_user(cluster.world, new.replica().address) as user:
+            assert (await user.send("T", b"x")).code == 0
+        await new.stop()
 
 
 async def test_a_second_slave_with_the_same_id_is_refused(
