@@ -182,6 +182,7 @@ class ProgressAdmin(Component):
                 lastTimestamp=0 if waits else await self._consumed_ms(row, lookups),
                 pullOffset=max(row.delivered, pulled),
                 pending=row.pending,
+                deleted=row.deleted or UNSET,
                 origin=UNSET if origin == info.name else origin,
                 waitedMs=max(0, now_ms - ready_ms) if ready_ms else UNSET,
                 oldestMs=max(0, now_ms - oldest_ms) if oldest_ms else UNSET,

@@ -68,6 +68,8 @@ class QueueBacklog(NamedTuple):
     """The number of pending messages that are in flight."""
     first_ready: int = -1
     """The offset of the first popped message that waits for the next pop, or -1."""
+    deleted: int = 0
+    """The number of deleted messages that the group's committed offset has yet to pass."""
 
     def in_flight(self, pulled: int) -> int:
         """Return the number of pending messages that have been popped, or pulled before that offset."""
@@ -268,7 +270,8 @@ class Backlog:
             offset, oldest = min(offset, leased.first), leased.first
         retries = cursor.retriable(span[0], min(first, end))
         pending, in_flight = leased.unfinished + unread.messages + retries, leased.unfinished - leased.ready + retries
-        return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready)
+        deleted = max(0, first - start)
+        return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready, deleted)
 
     async def _count(
         self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget

@@ -71,3 +71,22 @@ async def test_rates_follow_the_offsets_and_a_skip_is_no_consumption(monkeypatch
         await trio.sleep(10)
         points = (await traffic.history({"kind": "group", "name": "g"}))["points"]
         assert [point[2:] for point in points] == [[0, now.lag["group", "g"]], [0, 0]]
+
+
+@pytest.mark.trio
+async def test_messages_that_are_deleted_unread_are_no_consumption(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect(NO_LOGIN) as mq:
+        traffic = Traffic(mq.admin)
+        await mq.admin.reset("g", "T", to=Start.FIRST)
+        await mq.send("T", "x")
+        await traffic.current()
+        await mq.admin.purge_topic("T")
+        await trio.sleep(10)
+        assert (await traffic.current()).lag["group", "g"] == 0
+        assert traffic.rates()(("group", "g"))["consumed"] == 0
+        for _ in range(20):
+            await mq.send("T", "x")
+        await mq.admin.skip("g", "T")
+        await trio.sleep(10)
+        await traffic.current()
+        assert traffic.rates()(("group", "g"))["consumed"] == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -114,6 +114,8 @@ class QueueLag:
     """The broker's count of `messages`, or None if the broker reports only offsets."""
     origin: str = ""
     """For a pop retry topic, the topic whose retries it holds."""
+    deleted: int = field(default=0, compare=False)
+    """The number of deleted messages that the group's committed offset has yet to pass."""
 
     @property
     def messages(self) -> int:
@@ -396,6 +398,7 @@ class GroupAdmin(AdminBase):
                 each.lastTimestamp,
                 each.pending if isinstance(each.pending, int) else None,
                 each.origin or "",
+                each.deleted or 0,
             )
             for part in stats
             for mq, each in part.offsetTable.items()

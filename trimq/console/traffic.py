@@ -52,7 +52,9 @@ class Snapshot:
     lag: Counter[Key] = field(default_factory=Counter)
     readers: dict[str, list[str]] = field(default_factory=dict)
     progress: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The number of messages processed, by (consumer group, topic)."""
+    """The number of messages processed or deleted, by (consumer group, topic)."""
+    deleted: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """How many of them were deleted ahead of the committed offsets."""
 
     def __post_init__(self) -> None:
         for group, lag in self.groups.items():
@@ -61,6 +63,7 @@ class Snapshot:
             for each in lag.queues:
                 if not is_derived(each.queue.topic):
                     self.progress[group, each.queue.topic] += each.end_offset - each.messages
+                    self.deleted[group, each.queue.topic] += each.deleted
             if is_internal_group(group):
                 continue
             self.lag[CLUSTER] += lag.messages
@@ -98,7 +101,7 @@ def _between(before: Snapshot, now: Snapshot) -> _Interval:
     """Return the counts between two snapshots. Offsets that moved back and new subscriptions count as zero."""
     received = [Counter({name: it.received for name, it in each.totals.items()}) for each in (before, now)]
     consumed = Counter({key: done - before.progress.get(key, done) for key, done in now.progress.items()})
-    return _Interval(now.at - before.at, received[1] - received[0], +consumed)
+    return _Interval(now.at - before.at, received[1] - received[0], consumed - (now.deleted - before.deleted))
 
 
 def _tenths_per_second(counts: Counter[T], seconds: float) -> Counter[T]:

@@ -105,6 +105,8 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     pullOffset: I64 = 0
     pending: Optional[I64] = UNSET
     """A trimq extension: the number of messages that the consumer group has yet to process."""
+    deleted: Optional[I64] = UNSET
+    """A trimq extension: the number of deleted messages that the committed offset has yet to pass."""
     origin: Optional[str] = UNSET
     """A trimq extension for a retry topic: the topic whose retries `pending` counts, if there is only one."""
     waitedMs: Optional[I64] = UNSET
