@@ -39,13 +39,20 @@ class Epochs:
         self._replicator = replicator
         self._store = store
         admission.leader_term.first_ops.append(self._first_ops)
+        replicator.check_expired_entries(self._was_lost)
 
     def _first_ops(self) -> list[Op]:
         tables, term = self._admission.view.tables, max(self._replicator.lost_tail, self._replicator.accepted_loss)
         known = tables.rows.single(EPOCHS) or ()
         if term <= _latest(tables) or tables.settings.feature_level < LEVEL_7:
             return []
-        return [EPOCHS.put((*known, (term, self._store.log.last.end, self._admission.log_time()))[-EPOCHS_KEPT:])]
+        starts = {each.term: each.first_position for each in self._store.log.terms.starts()}
+        fork = starts.get(self._replicator.role.term, self._store.log.last.end)
+        return [EPOCHS.put((*known, (term, fork, self._admission.log_time()))[-EPOCHS_KEPT:])]
+
+    def _was_lost(self, term: int, end: int) -> bool:
+        """Return whether a later epoch began before the end of an entry of that term."""
+        return any(term < epoch and fork < end for epoch, fork, _ in self._admission.state.rows.single(EPOCHS) or ())
 
     @property
     def current(self) -> int:

@@ -5,10 +5,10 @@ master returns with messages that no slave had. Before the log is replaced or tr
 `diverged/TERM-INDEX-COUNT.records` in the store. The file contains consecutive message records, which `trimq admin
 diverged` lists and resends. The replica reports each file until an operator deletes it.
 
-A Raft replica finds the point where its log forks from the group's with a binary search against the leader:
+Before its log is replaced, a replica finds where it forks from the group's with a binary search against the leader:
 
-    [PROBE, index, header CRC]
-    [MATCH, index, whether the leader's log has that entry]
+    [PROBE, index, header CRC, term, end position]      (before 0.4, without the last two)
+    [MATCH, index, whether the leader's log has that entry, or had it until it expired]
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import trio
 
 from broker.metadata.ops import ControlError, decode_payload
 from broker.metadata.timers import TimerCancel
-from broker.store.entry import EntryKind
+from broker.store.entry import EntryKind, StoredEntryId
 from broker.store.errors import StoreError
 from broker.store.key_index import TIMER_TOPIC
 from raft.codec import CodecError
@@ -83,13 +83,15 @@ class DivergedMessages:
     ) -> None:
         self.files: dict[str, int] = {}
         """Path within the store → number of messages."""
+        self.was_lost: Callable[[int, int], bool] = lambda _term, _end: False
+        """Whether the group is known to have continued without the entry of that term and end position."""
         self._group = group
         self._log = commit_log
         self._fs = fs
         self._forwarder = forwarder
         self._leader = leader
-        self._saved = False
-        """Whether the current log has been saved."""
+        self._saved: StoredEntryId | None = None
+        """The log's last entry when it was saved."""
         self._saving = trio.Lock()
         self._probed = 0
         self._matches: bool | None = None
@@ -112,18 +114,32 @@ class DivergedMessages:
                 await trio.sleep(30 * _POLL_S)
             await trio.sleep(_POLL_S)
 
-    async def save_fork(self) -> bool:
+    async def save_if_lost(self, index: int, leader: str) -> bool:
+        """Save the fork if the leader lacks the entry at `index`. Return whether the log may be replaced."""
+        if index < self._log.first_index:
+            return True
+        if leader not in self._forwarder.peers_from(1):
+            return leader in self._forwarder.peers_from(0)  # too old to be asked
+        try:
+            async with self._saving:
+                matches = await self._probe(index, leader)
+            return matches is not None and (matches or await self.save_fork(leader))
+        except (OSError, StoreError, LookupError) as error:
+            log.warning("cannot save diverged messages, so the log is not replaced yet", extra={"error": str(error)})
+            return False
+
+    async def save_fork(self, leader: str = "") -> bool:
         """Save the messages that the leader's log lacks. Return False if no leader can be queried.
 
         Raises OSError or StoreError.
         """
         async with self._saving:
-            if self._saved:
+            if self._saved == self._log.last:
                 return True
             shared, lacking = self._log.first_index - 1, self._log.last.index + 1
             while lacking - shared > 1:
                 middle = (shared + lacking) // 2
-                matches = await self._probe(middle)
+                matches = await self._probe(middle, leader or self._leader())
                 if matches is None:
                     return False
                 shared, lacking = (middle, lacking) if matches else (shared, middle)
@@ -166,7 +182,7 @@ class DivergedMessages:
             )
         else:
             await fs.unlink(temporary)
-        self._saved = True
+        self._saved = last
 
     async def _recalled(self, index: int, last: int) -> set[_Place]:
         """Return the timed messages that the entries after `index` recall."""
@@ -185,23 +201,25 @@ class DivergedMessages:
         async with self._saving:
             self.files = await _saved_files(self._fs)
 
-    async def _probe(self, index: int) -> bool | None:
-        leader, entry = self._leader(), self._log.entry_id(index)
+    async def _probe(self, index: int, leader: str) -> bool | None:
+        entry = self._log.entry_id(index)
         self._probed, self._matches, self._responded = index, None, trio.Event()
-        if entry is None or leader not in self._forwarder.receipt_peers():
+        if entry is None or leader not in self._forwarder.peers_from(1):
             return None
-        if self._forwarder.send(leader, [PROBE, index, entry.crc]):
+        place = [entry.term, entry.end] if leader in self._forwarder.peers_from(2) else []
+        if self._forwarder.send(leader, [PROBE, index, entry.crc, *place]):
             with trio.move_on_after(_PROBE_TIMEOUT_S):
                 await self._responded.wait()
         return self._matches
 
     def _on_probe(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
-        if [*map(type, fields)] != [int, int, int]:
+        if [*map(type, fields)] not in ([int] * 3, [int] * 5):
             raise CodecError("malformed entry probe")
-        _, index, crc = fields
-        entry = self._log.entry_id(index)
-        # An entry that has expired here cannot be compared. Its messages would have expired with it.
-        matches = index < self._log.first_index if entry is None else entry.crc == crc
+        _, index, crc, *place = fields
+        if (entry := self._log.entry_id(index)) is not None:
+            matches = entry.crc == crc
+        else:
+            matches = index < self._log.first_index and not (place and self.was_lost(*place))
         self._forwarder.send(node_id, [MATCH, index, matches])
 
     def _on_match(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:

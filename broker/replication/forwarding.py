@@ -408,7 +408,11 @@ class Forwarder(Component):
 
     def receipt_peers(self) -> Sequence[str]:
         """Return the reachable members that report receipts."""
-        return self._host.peers_from(1)
+        return self.peers_from(1)
+
+    def peers_from(self, app_version: int) -> Sequence[str]:
+        """Return the reachable members that know the frames of this version."""
+        return self._host.peers_from(app_version)
 
     def send(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes] = ()) -> bool:
         """Send a frame of one of the `channels` to a member. Return False if the link is down or full."""

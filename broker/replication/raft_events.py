@@ -348,6 +348,13 @@ class GroupTurns:
         self._nursery.start_soon(self.trust.part(StoredEntryId(at.index, at.term, at.crc, at.end)))
         self.role_state.serving(False)
 
+    async def save_lost(self, leader: str) -> bool:
+        """Save what this replica may have acknowledged and the leader lacks. Return whether that is done."""
+        if (core := self.core) is None:
+            return True
+        acknowledged = core.commit if self.rules.keeps_committed(core) else core.last.index
+        return await self.diverged.save_if_lost(acknowledged, leader)
+
     def replace_log(self) -> None:
         """Replace this log with a peer's."""
         self._repairer.replace_log()

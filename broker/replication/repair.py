@@ -11,7 +11,7 @@ membership notes.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final
@@ -54,9 +54,14 @@ class LogRepair:
         store: ReplicatedStore,
         commit: Callable[[], int],
         serves: Callable[[], bool],
+        save_lost: Callable[[str], Awaitable[bool]],
         token: int,
     ) -> None:
-        """`serves` returns whether this log may be served to other replicas."""
+        """`serves` returns whether this log may be served to other replicas.
+
+        `save_lost` saves the messages that the given leader's history lacks, and returns whether that is done.
+        """
+        self._save_lost = save_lost
         self._group = group
         self._serves = serves
         self._storage = storage
@@ -181,7 +186,7 @@ class LogRepair:
     async def _take_offer(self) -> None:
         installer = self._installer
         sources = [node for node in installer.sources if node != self._group.node_id]
-        if await installer.install(sources):
+        if sources and await self._save_lost(sources[-1]) and await installer.install(sources):  # the leader is last
             raise ReopenPlanned("installed from a peer; reopening the store")
         installer.offered = trio.Event()
         if self._group.core is None:

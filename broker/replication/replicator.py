@@ -94,12 +94,13 @@ async def open_group(
     founds: Callable[[], bool],
     commit: Callable[[], int],
     serves: Callable[[], bool],
+    save_lost: Callable[[str], Awaitable[bool]],
     took: Callable[[float], None],
 ) -> AsyncIterator[tuple[RaftGroup, LogRepair]]:
     """Open a group and its `LogRepair`, without running them. Raises OSError or StoreRefused.
 
-    `founds` returns whether an empty store may form the group, `commit` the commit index, and `serves` whether this log
-    may be served to other replicas. `took` receives the duration of each write and its fsync, in seconds.
+    `founds` returns whether an empty store may form the group, and `commit` the commit index. `serves` and `save_lost`
+    are those of `LogRepair`. `took` receives the duration of each write and its fsync, in seconds.
     """
     if await fenced_from(fs) is not None:
         raise refusal()
@@ -137,7 +138,7 @@ async def open_group(
         transport = await node.transport(settings.own_address, settings.listen_host)
         incarnation = rng.getrandbits(48)
         group = RaftGroup(node, transport, settings, storage, hard, host, rng, incarnation, took)
-        repair = LogRepair(group, storage, hard, store, commit, serves, incarnation)
+        repair = LogRepair(group, storage, hard, store, commit, serves, save_lost, incarnation)
         store.log.on_fault = lambda _fault: group.wake()  # any task may find a fault, and the loop must handle it
         yield group, repair
     finally:
@@ -320,6 +321,10 @@ class RaftReplicator:
         """Let each term begin with this check. If it is true, the replica hands over before it accepts anything."""
         self._turns.is_unfit = is_unfit
 
+    def check_expired_entries(self, was_lost: Callable[[int, int], bool]) -> None:
+        """Use this function of a term and an end position when a replica asks about an entry that has expired here."""
+        self._turns.diverged.was_lost = was_lost
+
     @property
     def unlinked_voters(self) -> Sequence[str]:
         if self._group is None or self.strategy != RAFT:
@@ -476,6 +481,7 @@ class RaftReplicator:
             founds=lambda: self.may_found,
             commit=lambda: max(self.proposals.commit, self.proposals.mark.index),
             serves=lambda: turns.serves or not turns.plain,
+            save_lost=turns.save_lost,
             took=self.disk_writes.add,
         )
         async with open_commit_mark(self._fs, self._store.log) as self.proposals.mark, opened as (group, repair):

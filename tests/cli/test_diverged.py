@@ -165,9 +165,22 @@ async def test_an_unacknowledged_tail_is_no_divergence(
         assert await bodies(site) == []
 
 
-@pytest.mark.parametrize("alone", [[b"last"], [b"alone 1", b"alone 2"]])
-async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock: MockClock, alone) -> None:
-    async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
+async def expire_log(cluster, node):
+    """Write and wait until retention has deleted the entries that the node has now, and the next ten."""
+    store = node.replica().store
+    last = store.log.last.index + 10
+    while store.log.first_index <= last:
+        async with open_user(cluster.world, node.replica().address) as user:
+            for _ in range(6):
+                await user.send("T", bytes(1 << 20))
+        await store.snapshot()
+        await trio.sleep(35)
+
+
+@pytest.mark.parametrize("after_retention", [False, True])
+@pytest.mark.parametrize("alone", [[], [b"last"], [b"alone 1", b"alone 2"]])
+async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock, alone, after_retention) -> None:
+    async with open_master_slave(Strategy.ASYNC, slaves=1, reserved_s=30) as cluster:
         master, slave = cluster.nodes
         async with open_user(cluster.world, master.replica().address) as user:
             assert (await user.send("T", b"shared")).code == 0
@@ -179,11 +192,13 @@ async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clo
         await slave.start()
         await trio.sleep(1)
         await slave.replica().replicator.promote(force=True)
+        if after_retention:
+            await expire_log(cluster, await cluster.ready())
         await master.start()
         await until(lambda: len(in_sync(cluster)) == 2, 60)
-        ((path, _),) = master.replica().replicator.status().diverged
-        saved = unpack_records(await read_whole(cluster.world.disk("n0/broker-a"), path))
-        assert [bytes(record.body) for record in saved] == alone
+        disk = cluster.world.disk("n0/broker-a")
+        files = [await read_whole(disk, path) for path, _ in master.replica().replicator.status().diverged]
+        assert [[bytes(record.body) for record in unpack_records(each)] for each in files] == ([alone] if alone else [])
 
 
 @asynccontextmanager
