@@ -156,9 +156,11 @@ class Backlog:
         found: list[QueueBacklog] = []
         async for queue in Sliced(self._queues.served(topic), 64):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+            first = max(start, queue.bounds()[0])
             if start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
-                start = max(start, await _first_offset(queue, budget))
-            found.append(await self._of_queue(group, queue, wanted, start, (0, queue.bounds()[1]), budget))
+                first = max(first, await _first_offset(queue, budget))
+            row = await self._of_queue(group, queue, wanted, first, (0, queue.bounds()[1]), budget)
+            found.append(row._replace(deleted=first - start))
         if found and topic.name == names.retry_topic(group.name):
             found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
         return found
@@ -270,8 +272,7 @@ class Backlog:
             offset, oldest = min(offset, leased.first), leased.first
         retries = cursor.retriable(span[0], min(first, end))
         pending, in_flight = leased.unfinished + unread.messages + retries, leased.unfinished - leased.ready + retries
-        deleted = max(0, first - start)
-        return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready, deleted)
+        return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready)
 
     async def _count(
         self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget

@@ -9,6 +9,7 @@ import trio
 
 from tests.cli.site import NO_LOGIN, open_site
 from trimq import Start
+from trimq.admin.placement import Placement
 from trimq.console import history
 from trimq.console.history import History, Point, Sample
 from trimq.console.traffic import CLUSTER, Traffic, _tenths_per_second
@@ -74,19 +75,23 @@ async def test_rates_follow_the_offsets_and_a_skip_is_no_consumption(monkeypatch
 
 
 @pytest.mark.trio
-async def test_messages_that_are_deleted_unread_are_no_consumption(monkeypatch, autojump_clock):
+@pytest.mark.parametrize("owner", ["broker-a", "broker-b"])
+async def test_messages_that_are_deleted_unread_are_no_consumption(monkeypatch, autojump_clock, owner):
     async with open_site(monkeypatch, autojump_clock) as site, site.connect(NO_LOGIN) as mq:
         traffic = Traffic(mq.admin)
-        await mq.admin.reset("g", "T", to=Start.FIRST)
-        await mq.send("T", "x")
-        await traffic.current()
-        await mq.admin.purge_topic("T")
+        await (await Placement.of(mq.admin.session, "logical")).change({0: "broker-a"})
+        await mq.admin.reset("g", "logical", to=Start.FIRST)
+        await mq.send("logical", "x")
+        await (await Placement.of(mq.admin.session, "logical")).change({0: owner})
+        await trio.sleep(3)
+        assert (await traffic.current()).lag["topic", "logical"] == 1
+        await mq.admin.purge_topic("logical")
         await trio.sleep(10)
-        assert (await traffic.current()).lag["group", "g"] == 0
+        assert (await traffic.current()).lag["topic", "logical"] == 0
         assert traffic.rates()(("group", "g"))["consumed"] == 0
         for _ in range(20):
-            await mq.send("T", "x")
-        await mq.admin.skip("g", "T")
+            await mq.send("logical", "x")
+        await mq.admin.skip("g", "logical")
         await trio.sleep(10)
         await traffic.current()
         assert traffic.rates()(("group", "g"))["consumed"] == 1
