@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -17,6 +18,7 @@ from tests.interop.drivers import CLIENTS, Program
 from tests.interop.helpers.java import _in_order
 from tests.interop.helpers.mqadmin import _invoke
 from trimq.testing.local_cluster import LocalCluster
+from trimq.testing.status import query, wait_ready_blocking
 
 TOPIC, COUNT, KILLS = "logical", 2_000, 3
 GO_SENDERS = 8
@@ -31,6 +33,12 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     except java_home.Unavailable as reason:
         pytest.skip(str(reason))
     with cluster_for_clients(tmp_path / "cluster", groups=2, preferredLeaderId="") as made:
+        # A new group hands over to its first node, and mqadmin fails if it finds no master in that moment.
+        deadline = time.monotonic() + 60
+        while any(group.leader != made.nodes[0] for group in query(made).values()):
+            assert time.monotonic() < deadline, "the first node does not lead every replica group"
+            time.sleep(0.2)
+        wait_ready_blocking(made)
         yield made
 
 
