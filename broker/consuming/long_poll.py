@@ -219,6 +219,8 @@ class HeldPull(HeldRequest):
     """The latest epoch in which its offset is known to be valid, or -1. None if the client does not use epochs."""
     origin: str | None = None
     """The client's address, if another replica group has forwarded the pull."""
+    had_group: bool = False
+    """Whether its consumer group existed when it was held."""
 
     def __post_init__(self) -> None:
         self.scanned = self.offset

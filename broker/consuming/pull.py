@@ -387,6 +387,8 @@ class PullProcessor(Component):
             return
         if pull.deadline and self._is_closed(pull):  # the next pull gets the refusal
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="reading was turned off")
+        elif pull.had_group and self._state.groups.get(pull.group) is None:
+            self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="the group was deleted")
         else:
             self.check(pull, may_hold and trio.current_time() < pull.deadline)
 
@@ -647,6 +649,7 @@ class PullProcessor(Component):
             return True  # the client is no longer waiting for the response
         if not self._holds.add(pull):
             return False
+        pull.had_group = self._state.groups.get(pull.group) is not None
         self._counters.pulls_held += 1
         return True
 

@@ -211,6 +211,22 @@ async def test_deletion_frees_the_metric_series_and_the_queue_ends(autojump_cloc
         assert len(replica.admission.view.next) == 1
 
 
+async def test_a_held_pull_does_not_revive_the_series_of_a_deleted_group(autojump_clock: MockClock) -> None:
+    async def pull():
+        response = await user.pull("T", 0, 1, group="old", hold_ms=15_000, commit=1)
+        assert response.code == ResponseCode.PULL_RETRY_IMMEDIATELY
+
+    async with open_local() as (replica, user, _world):
+        await user.send("T", b"x")
+        assert await PopUser(user, "old", "T").pop()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pull)
+            await trio.sleep(1)
+            await delete(user, "old", "other")
+            await user.send("T", b"y")
+        assert replica.parts.counters.by_topic["get_messages"] == {}
+
+
 async def test_lite_subscriptions_are_limited_by_connection(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
