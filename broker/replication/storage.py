@@ -218,8 +218,8 @@ class RaftStorage:
             await self._search()
 
     def _holds(self, note: _Note) -> bool:
-        """Return whether the log has the note's entry. A note from before the start of the log is trusted."""
-        if note.index < self._log.first_index:
+        """Return whether the log has the note's entry. One before its start, or after damage, is trusted."""
+        if note.index < self._log.first_index or (self.damage is not None and note.index > self._log.last.index):
             return True
         found = self._log.entry_id(note.index)
         return found is not None and (found.term, found.crc) == (note.term, note.crc)
@@ -243,7 +243,7 @@ class RaftStorage:
             notes += _notes_of(entries)
             index = entries[-1].index + 1
         self._notes = notes[-NOTES_MAX:]
-        if self._notes:
+        if self._notes and self.damage is None:  # a later membership may follow the damage
             await write_whole(self._fs, MEMBERS_PATH, [_pack_notes(self._notes)])
 
     async def _note(self, entries: Sequence[Entry]) -> None:
