@@ -20,10 +20,12 @@ from raft.codec import CodecError
 from raft.core.types import Member, Membership, NodeId
 from raft.endpoint import Mismatch
 
-__all__ = ["Fenced", "Introduction", "check_identity", "hello_fields", "read_hello"]
+__all__ = ["APP_0_3", "APP_0_4", "Fenced", "Introduction", "check_identity", "hello_fields", "read_hello"]
 
 
-APP_VERSION = 2
+APP_0_3 = 1
+APP_0_4 = 2
+APP_VERSION = APP_0_4
 """Increase this when the host adds a kind of application frame, because a peer closes the link on an unknown kind."""
 
 

@@ -9,8 +9,8 @@ known after the hole, only entries that the peer knows to be committed are accep
     [REPAIR_RESPONSE, id, 1: entries follow, 0: none now, 2: removed]      body: entries, up to about 1 MiB
 
 Nothing is truncated or served during a repair. A peer that lacks the range or does not respond is skipped until the
-next round. A peer that has *removed* the range by retention will never have it again, so if no other peer supplies it,
-an installation is required.
+next round. A peer that has *removed* the range, by retention or because a later term went on without it, will never
+have it again, so if no other peer supplies it, an installation is required.
 """
 
 from __future__ import annotations
@@ -71,17 +71,23 @@ class RepairServer:
         """Serve requests until cancelled."""
         async for node, number, first, prev, next_index in self._requests:
             entries = await self._look_up(first, prev, next_index)
-            how = FOLLOW if entries else REMOVED if self._has_removed(first) else NONE_NOW
+            how = FOLLOW if entries else REMOVED if self._has_removed(prev) else NONE_NOW
             self._send(node, [REPAIR_RESPONSE, number, how], [entry.data for entry in entries])
 
-    def _has_removed(self, first: int) -> bool:
-        """Return whether retention has removed the (committed) entry `first`. Only an undamaged log can show that."""
-        return self._storage.damage is None and first < self._storage.first_index
+    def _has_removed(self, prev: EntryId) -> bool:
+        """Return whether the entries after `prev` have expired or were superseded. Only an undamaged log shows that."""
+        storage = self._storage
+        committed = storage.entry_id(self._commit())
+        is_superseded = committed is not None and committed.term > prev.term and not self._has(prev)
+        return storage.damage is None and (prev.index + 1 < storage.first_index or is_superseded)
+
+    def _has(self, entry: EntryId) -> bool:
+        own = self._storage.entry_id(entry.index)
+        return own is not None and (own.term, own.crc) == (entry.term, entry.crc)
 
     async def _look_up(self, first: int, prev: EntryId, next_index: int) -> Sequence[EntryLike]:
         storage = self._storage
-        own = storage.entry_id(first - 1)
-        if own is None or (own.term, own.crc) != (prev.term, prev.crc):
+        if not self._has(prev):
             return ()
         # If the hole's end is known, the requester verifies the chain. Otherwise send only committed entries.
         last = min(next_index - 1, storage.last.index) if next_index else min(self._commit(), storage.last.index)
@@ -153,6 +159,8 @@ class Repairer:
                 await self._storage.repair(entries)
             except CodecError as error:
                 log.error("cannot repair the log with a peer's entries", extra={"reason": str(error)})
+                if entries[-1].term > damage.prev.term:  # the histories fork within the hole
+                    return False
                 await trio.sleep(PAUSE_S)
             else:
                 ranges, count, detail = ranges + 1, count + len(entries), detail or damage.detail

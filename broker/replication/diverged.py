@@ -5,10 +5,11 @@ master returns with messages that no slave had. Before the log is replaced or tr
 `diverged/TERM-INDEX-COUNT.records` in the store. The file contains consecutive message records, which `trimq admin
 diverged` lists and resends. The replica reports each file until an operator deletes it.
 
-Before its log is replaced, a replica finds where it forks from the group's with a binary search against the leader:
+Before its log is replaced, a replica finds where it forks from the group's with a binary search against the leader.
+A damaged replica knows no leader, so it asks every connected peer and saves what none of them has.
 
     [PROBE, index, header CRC, term, end position]      (before 0.4, without the last two)
-    [MATCH, index, whether the leader's log has that entry, or had it until it expired]
+    [MATCH, index, whether the peer's log has that entry, or had it until it expired]
 """
 
 from __future__ import annotations
@@ -23,29 +24,32 @@ import trio
 
 from broker.metadata.ops import ControlError, decode_payload
 from broker.metadata.timers import TimerCancel
-from broker.store.entry import EntryKind, StoredEntryId
+from broker.store.entry import Entry, EntryKind, StoredEntryId
 from broker.store.errors import StoreError
 from broker.store.key_index import TIMER_TOPIC
+from broker.store.salvage import intact_entries, segment_bases
+from broker.store.segment import SEGMENT_BYTES_MAX
 from raft.codec import CodecError
+from raft.introduction import APP_0_3, APP_0_4
 from trimq.message.record import iter_records
 
 if TYPE_CHECKING:
     from broker.replication.forwarding import Forwarder
     from broker.store.commit_log import CommitLog
-    from broker.store.fs import FileSystem
+    from broker.store.fs import File, FileSystem
 
-__all__ = ["DIRECTORY", "DivergedMessages", "delete_copy_of"]
+__all__ = ["DIRECTORY", "EVERY_INDEX", "DivergedMessages", "delete_copy_of"]
 
 log = logging.getLogger(__name__)
 
 DIRECTORY: Final = "diverged"
 PROBE: Final = 9
 MATCH: Final = 10
+EVERY_INDEX: Final = 1 << 64
 
 _NAME: Final = re.compile(r"(\d+-\d+)-(\d+)\.records")
 _POLL_S: Final = 1.0
 _PROBE_TIMEOUT_S: Final = 2.0
-_READ_BYTES: Final = 1 << 20
 
 _Place = tuple[bytes, int, int]
 """A topic, a queue and an offset."""
@@ -93,7 +97,7 @@ class DivergedMessages:
         self._saved: StoredEntryId | None = None
         """The log's last entry when it was saved."""
         self._saving = trio.Lock()
-        self._probed = 0
+        self._probed = ("", 0)
         self._matches: bool | None = None
         self._responded = trio.Event()
         forwarder.channels[PROBE] = self._on_probe
@@ -109,67 +113,80 @@ class DivergedMessages:
                     listed = True
                 if has_diverged():
                     await self.save_fork()
-            except (OSError, StoreError, LookupError) as error:
+            except (OSError, StoreError) as error:
                 log.warning("cannot save or list diverged messages", extra={"error": str(error)})
                 await trio.sleep(30 * _POLL_S)
             await trio.sleep(_POLL_S)
 
-    async def save_if_lost(self, index: int, leader: str) -> bool:
-        """Save the fork if the leader lacks the entry at `index`. Return whether the log may be replaced."""
-        if index < self._log.first_index:
-            return True
-        if leader not in self._forwarder.peers_from(1):
-            return leader in self._forwarder.peers_from(0)  # too old to be asked
+    async def save_if_lost(self, acknowledged: int, peers: Sequence[str]) -> bool:
+        """Save the fork if the peers lack an entry up to that index. Return whether the log may be replaced."""
+        connected = set(peers).intersection(self._forwarder.peers_from(0))
+        if connected and connected.isdisjoint(self._forwarder.peers_from(APP_0_3)):
+            return True  # they are too old to be asked
         try:
-            async with self._saving:
-                matches = await self._probe(index, leader)
-            return matches is not None and (matches or await self.save_fork(leader))
-        except (OSError, StoreError, LookupError) as error:
+            return await self.save_fork(peers, acknowledged)
+        except (OSError, StoreError) as error:
             log.warning("cannot save diverged messages, so the log is not replaced yet", extra={"error": str(error)})
             return False
 
-    async def save_fork(self, leader: str = "") -> bool:
-        """Save the messages that the leader's log lacks. Return False if no leader can be queried.
+    async def save_fork(self, peers: Sequence[str] = (), acknowledged: int = EVERY_INDEX) -> bool:
+        """Save the messages that none of the peers has, by default the leader. Return False if none responds.
 
         Raises OSError or StoreError.
         """
         async with self._saving:
             if self._saved == self._log.last:
                 return True
-            shared, lacking = self._log.first_index - 1, self._log.last.index + 1
-            while lacking - shared > 1:
-                middle = (shared + lacking) // 2
-                matches = await self._probe(middle, leader or self._leader())
-                if matches is None:
-                    return False
-                shared, lacking = (middle, lacking) if matches else (shared, middle)
-            await self.save_after(shared)
+            forks = [fork for peer in peers or [self._leader()] if (fork := await self._find_fork(peer)) is not None]
+            if not forks:
+                return False
+            first = await self._entry_at(max(forks))
+            if first is not None and first.index <= acknowledged:
+                await self.save_from(max(forks))
             return True
 
-    async def save_after(self, index: int) -> None:
-        """Durably save the messages of the entries after `index`, unless recalled. Raises OSError or StoreError."""
-        fs, last = self._fs, self._log.last
-        recalled = await self._recalled(index, last.index)
+    async def _find_fork(self, peer: str) -> int | None:
+        """Return the position from which the peer lacks this log's entries, or None if it does not respond."""
+        shared, lacking = self._log.first_position, self._log.last.end
+        if self._is_damaged and (bases := await segment_bases(self._fs)):
+            lacking = bases[-1] + SEGMENT_BYTES_MAX
+        while shared < lacking:
+            middle = (shared + lacking) // 2
+            entry = await self._entry_at(middle)
+            matches = entry is not None and await self._probe(entry, peer)
+            if matches is None:
+                return None
+            shared, lacking = (entry.end, lacking) if entry and matches else (shared, middle)
+        return shared
+
+    @property
+    def _is_damaged(self) -> bool:
+        return self._log.fault is not None and self._log.fault.damage is not None
+
+    async def _entry_at(self, position: int) -> StoredEntryId | None:
+        """Return the entry that contains a position. Past the part that recovery read, return the next intact one."""
+        try:
+            return self._log.entry_id(self._log.index_at(position))
+        except LookupError:
+            return next((entry.id for entry in await self._read(position)), None)
+
+    async def _read(self, position: int) -> list[Entry]:
+        return await intact_entries(self._fs, self._log.lineage or self._log.marks.values.lineage, position)
+
+    async def save_from(self, position: int) -> None:
+        """Durably save the intact messages from a position on, unless recalled. Raises OSError or StoreError."""
+        fs, saved = self._fs, self._log.last
         await fs.mkdir(DIRECTORY)
         temporary = f"{DIRECTORY}/saving.tmp"
         file = await fs.open(temporary, create=True)
-        size = count = 0
+        count = 0
         try:
-            await file.truncate(0)
-            while index < last.index:
-                entries = await self._log.read(index + 1, _READ_BYTES)
-                records = b"".join(entry.records for entry in entries)
-                count += sum(entry.record_count for entry in entries)
-                if recalled:
-                    records, dropped = _without(records, recalled)
-                    count -= dropped
-                await file.write(size, [records], sync=False)
-                size += len(records)
-                index = entries[-1].index
-            await file.sync()
+            last, count = await self._copy(position, file)
         finally:
             with trio.CancelScope(shield=True):  # waits only for the disk
                 await file.aclose()
+                if not count:
+                    await fs.unlink(temporary)
         if count:
             path = f"{DIRECTORY}/{last.term}-{last.index}-{count}.records"
             await fs.rename(temporary, path)
@@ -180,34 +197,53 @@ class DivergedMessages:
                 "messages that only this replica has were saved",
                 extra={"group": self._group, "messages": count, "file": path},
             )
-        else:
-            await fs.unlink(temporary)
-        self._saved = last
+        self._saved = saved
 
-    async def _recalled(self, index: int, last: int) -> set[_Place]:
-        """Return the timed messages that the entries after `index` recall."""
+    async def _copy(self, start: int, file: File) -> tuple[StoredEntryId, int]:
+        """Write and sync the messages from a position on. Return the log's last entry, and their number."""
+        recalled = await self._recalled(start)
+        await file.truncate(0)
+        last, position = self._log.last, start
+        size = count = intact = 0
+        while entries := await self._read(position):
+            records = b"".join(entry.records for entry in entries)
+            count += sum(entry.record_count for entry in entries)
+            if recalled:
+                records, dropped = _without(records, recalled)
+                count -= dropped
+            await file.write(size, [records], sync=False)
+            size += len(records)
+            intact += sum(entry.size for entry in entries)
+            position = entries[-1].end
+            if position > last.end:
+                last = entries[-1].id
+        await file.sync()
+        if (corrupt := last.end - start - intact) > 0:
+            log.error("corrupt entries could not be saved", extra={"group": self._group, "bytes": corrupt})
+        return last, count
+
+    async def _recalled(self, position: int) -> set[_Place]:
+        """Return the timed messages that the entries from a position on recall."""
         found: set[_Place] = set()
-        while index < last:
-            for entry in await self._log.read(index + 1, _READ_BYTES):
-                index = entry.index
+        while entries := await self._read(position):
+            position = entries[-1].end
+            for entry in entries:
                 if entry.kind != EntryKind.MEMBERSHIP and entry.control:
                     with suppress(ControlError):  # the messages must be saved regardless
                         cancels = (op for op in decode_payload(entry.control)[1] if isinstance(op, TimerCancel))
                         found.update((TIMER_TOPIC, op.queue, op.offset) for op in cancels)
-            await trio.lowlevel.checkpoint()
         return found
 
     async def _list(self) -> None:
         async with self._saving:
             self.files = await _saved_files(self._fs)
 
-    async def _probe(self, index: int, leader: str) -> bool | None:
-        entry = self._log.entry_id(index)
-        self._probed, self._matches, self._responded = index, None, trio.Event()
-        if entry is None or leader not in self._forwarder.peers_from(1):
+    async def _probe(self, entry: StoredEntryId, peer: str) -> bool | None:
+        self._probed, self._matches, self._responded = (peer, entry.index), None, trio.Event()
+        if peer not in self._forwarder.peers_from(APP_0_3):
             return None
-        place = [entry.term, entry.end] if leader in self._forwarder.peers_from(2) else []
-        if self._forwarder.send(leader, [PROBE, index, entry.crc, *place]):
+        place = [entry.term, entry.end] if peer in self._forwarder.peers_from(APP_0_4) else []
+        if self._forwarder.send(peer, [PROBE, entry.index, entry.crc, *place]):
             with trio.move_on_after(_PROBE_TIMEOUT_S):
                 await self._responded.wait()
         return self._matches
@@ -215,6 +251,8 @@ class DivergedMessages:
     def _on_probe(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         if [*map(type, fields)] not in ([int] * 3, [int] * 5):
             raise CodecError("malformed entry probe")
+        if self._is_damaged:  # this log may be replaced too
+            return
         _, index, crc, *place = fields
         if (entry := self._log.entry_id(index)) is not None:
             matches = entry.crc == crc
@@ -225,6 +263,6 @@ class DivergedMessages:
     def _on_match(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         if [*map(type, fields)] != [int, int, bool]:
             raise CodecError("malformed response to an entry probe")
-        if fields[1] == self._probed:
+        if (node_id, fields[1]) == self._probed:
             self._matches = fields[2]
             self._responded.set()

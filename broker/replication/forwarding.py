@@ -35,6 +35,7 @@ from broker.replication.base import EntryFate, KnownLeader, WriteOutcome
 from broker.replication.receipts import QUERY, REPORT, ForwardedSend, Receipts, SendId
 from raft.codec import CodecError
 from raft.env import Signal
+from raft.introduction import APP_0_4
 from trimq.remoting.server import Replies, ReplyTo
 
 __all__ = ["CodecError", "ForwardHost", "Forwarder", "Refusal"]
@@ -228,7 +229,7 @@ class Forwarder(Component):
             if sent.reply is reply and sent.send is None:
                 abandoned.setdefault(sent.node_id, []).append(number)
         for node_id, numbers in abandoned.items():
-            if node_id in self._host.peers_from(2):
+            if node_id in self._host.peers_from(APP_0_4):
                 self._host.send_app(node_id, [ABANDONED, numbers], ())
         if reply in self._parked_by:
             kept = [request for request in self._parked if request.reply is not reply]
@@ -405,10 +406,6 @@ class Forwarder(Component):
     def reachable(self, node_id: str) -> bool:
         """Return whether the link to the member is up."""
         return self._host.reachable(node_id)
-
-    def receipt_peers(self) -> Sequence[str]:
-        """Return the reachable members that report receipts."""
-        return self.peers_from(1)
 
     def peers_from(self, app_version: int) -> Sequence[str]:
         """Return the reachable members that know the frames of this version."""

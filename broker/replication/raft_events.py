@@ -25,7 +25,7 @@ from broker.replication.config import (
     SWEEP_S,
     GroupConfig,
 )
-from broker.replication.diverged import DivergedMessages
+from broker.replication.diverged import EVERY_INDEX, DivergedMessages
 from broker.replication.leadership import HistoryCheck, Leading, ProgressSignal, RoleState, end_of
 from broker.replication.master_slave.master import Master
 from broker.replication.master_slave.rules import RAFT, GroupRules, detail_of
@@ -126,7 +126,9 @@ class GroupTurns:
         )
         self.respond = self.proposals.respond
         self.advanced = self.proposals.advanced
-        self.diverged = DivergedMessages(config.group, store.log, fs, forwarder, lambda: self.role_state.hint.leader_id)
+        self.diverged = DivergedMessages(
+            config.group, store.log, store.fs, forwarder, lambda: self.role_state.hint.leader_id
+        )
         self.rewinding = Rewinding(config.group, store.log, fs, self.diverged)
         self._source = source
         self._forwarder = forwarder
@@ -348,12 +350,10 @@ class GroupTurns:
         self._nursery.start_soon(self.trust.part(StoredEntryId(at.index, at.term, at.crc, at.end)))
         self.role_state.serving(False)
 
-    async def save_lost(self, leader: str) -> bool:
-        """Save what this replica may have acknowledged and the leader lacks. Return whether that is done."""
-        if (core := self.core) is None:
-            return True
-        acknowledged = core.commit if self.rules.keeps_committed(core) else core.last.index
-        return await self.diverged.save_if_lost(acknowledged, leader)
+    async def save_lost(self, peers: Sequence[str]) -> bool:
+        """Save what this replica may have acknowledged and the peers lack. Return whether that is done."""
+        commit = self.core.commit if self.core is not None else max(self.proposals.commit, self.proposals.mark.found)
+        return await self.diverged.save_if_lost(commit if self.plain else EVERY_INDEX, peers)
 
     def replace_log(self) -> None:
         """Replace this log with a peer's."""

@@ -26,6 +26,7 @@ import trio
 
 from broker.replication.errors import Overloaded
 from raft.codec import CodecError
+from raft.introduction import APP_0_3
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.requests import peek_code
 
@@ -217,8 +218,8 @@ def _waited_ms(send: ForwardedSend) -> int:
 class PeerLinks(Protocol):
     """The links to the other replicas of the group."""
 
-    def receipt_peers(self) -> Sequence[str]:
-        """Return the connected replicas that support `QUERY`."""
+    def peers_from(self, app_version: int) -> Sequence[str]:
+        """Return the connected replicas that know the frames of this version."""
         ...
 
     def flush(self) -> None:
@@ -263,7 +264,7 @@ class Receipts:
         links.flush()  # a queued response must not count as missed
         self._number += 1
         waiting: dict[str, list[Query]] = {}
-        for node_id in links.receipt_peers():
+        for node_id in links.peers_from(APP_0_3):
             own = [query for query in queries if query.node_id in (node_id, ANY_PEER)]
             if own and links.send(node_id, [QUERY, self._number, [[*query.send, query.id_hash] for query in own]]):
                 waiting[node_id] = own

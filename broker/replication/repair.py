@@ -54,12 +54,12 @@ class LogRepair:
         store: ReplicatedStore,
         commit: Callable[[], int],
         serves: Callable[[], bool],
-        save_lost: Callable[[str], Awaitable[bool]],
+        save_lost: Callable[[Sequence[str]], Awaitable[bool]],
         token: int,
     ) -> None:
         """`serves` returns whether this log may be served to other replicas.
 
-        `save_lost` saves the messages that the given leader's history lacks, and returns whether that is done.
+        `save_lost` saves the messages that none of the given peers has, and returns whether that is done.
         """
         self._save_lost = save_lost
         self._group = group
@@ -186,7 +186,7 @@ class LogRepair:
     async def _take_offer(self) -> None:
         installer = self._installer
         sources = [node for node in installer.sources if node != self._group.node_id]
-        if sources and await self._save_lost(sources[-1]) and await installer.install(sources):  # the leader is last
+        if sources and await self._save_lost(sources[-1:]) and await installer.install(sources):  # the leader is last
             raise ReopenPlanned("installed from a peer; reopening the store")
         installer.offered = trio.Event()
         if self._group.core is None:
@@ -207,6 +207,8 @@ class LogRepair:
         count until it has caught up with a leader that was elected without it.
         """
         damaged = self._storage.damage is not None
+        if damaged and not await self._save_lost(self._group.members.connected_ids):
+            raise ExportFailed("the messages that only this replica may have are not saved yet")
         joins = not self._storage.formed
         await self._group.hold()
         own = self._storage.last

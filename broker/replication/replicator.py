@@ -61,7 +61,7 @@ from raft.core import RaftCore
 from raft.core.types import Member, Membership
 from raft.group import GroupHost, RaftGroup, RaftSettings
 from raft.hard_state import HardStateFile
-from raft.introduction import Fenced, Introduction
+from raft.introduction import APP_0_3, Fenced, Introduction
 from raft.node import RaftNode
 from trimq.errors import first_cause
 
@@ -94,7 +94,7 @@ async def open_group(
     founds: Callable[[], bool],
     commit: Callable[[], int],
     serves: Callable[[], bool],
-    save_lost: Callable[[str], Awaitable[bool]],
+    save_lost: Callable[[Sequence[str]], Awaitable[bool]],
     took: Callable[[float], None],
 ) -> AsyncIterator[tuple[RaftGroup, LogRepair]]:
     """Open a group and its `LogRepair`, without running them. Raises OSError or StoreRefused.
@@ -571,10 +571,10 @@ class RaftReplicator:
         try:
             if await self._turns.diverged.save_fork():
                 return True
-        except (OSError, StoreError, LookupError) as error:
+        except (OSError, StoreError) as error:
             raise TrustRefused(f"cannot save the messages that only {self.node_id} has: {error}") from None
         leader = self.leader.leader_id
-        if leader and self.reachable(leader) and leader not in self.forwarder.receipt_peers():
+        if leader and self.reachable(leader) and leader not in self.peers_from(APP_0_3):
             return False
         raise TrustRefused(
             f"{self.node_id} needs a leader to determine which messages only it has: try again. If too few other "

@@ -29,6 +29,7 @@ from broker.config import FlushDiskType, Strategy
 from broker.replication.promotion import PromotionRefused
 from broker.replication.replicator import RaftReplicator
 from broker.store.fs import read_whole
+from broker.store.segment import HEADER_BLOCK_BYTES, segment_path
 from tests.broker.machines import Cluster, Node, in_sync, node_ip, open_master_slave, until
 from tests.broker.support import drained, open_user
 from trimq.errors import TrimqError
@@ -57,6 +58,10 @@ class Run:
     forced: bool = False
     takeovers: int = 0
     """If nonzero, replaces random faults with this many rounds of isolating, killing and replacing the master."""
+    corrupts: bool = False
+    """Whether a bit flips in one of the last entries of each master that is killed in a takeover."""
+    destroyed: set[bytes] = field(default_factory=set)
+    """The bodies in those entries."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"ha/{self.strategy.value}/{self.seed}")
@@ -133,7 +138,13 @@ class Run:
         others = [node for node in cluster.nodes if node is not master]
         cluster.world.network.partition(node_ip(master.number), [node_ip(node.number) for node in others])
         await trio.sleep(self.rng.uniform(0.2, 1.5))
+        log = master.replica().store.log
+        entries = await log.read(max(1, log.durable.index - self.rng.randrange(60)), 1) if self.corrupts else []
         await master.kill(keep=self.rng.choice((0.0, 1.0)))
+        for entry in entries:
+            at = HEADER_BLOCK_BYTES + self.rng.randrange(entry.position, entry.end)
+            cluster.world.disk(f"n{master.number}/broker-a").flip(segment_path(0), at)
+            self.destroyed |= {bytes(record.body) for record in unpack_records(bytes(entry.records))}
         cluster.world.network.heal()
         await trio.sleep(self.rng.uniform(0.5, 1.5))
         for node in others:
@@ -269,7 +280,7 @@ class Run:
         lost = [body for body, acked in self.sent.items() if acked and body not in stored]
         if lost and not (self.strategy is Strategy.ASYNC and self.forced):
             self.violations.append(f"acknowledged and lost: {lost[:3]} and {len(lost)} in all")
-        elif unsaved := sorted(set(lost) - await saved_bodies(cluster)):
+        elif unsaved := sorted(set(lost) - self.destroyed - await saved_bodies(cluster)):
             self.violations.append(f"lost by force and not saved: {unsaved[:3]} and {len(unsaved)} in all")
         self.reached["acked"] += sum(self.sent.values())
         self.reached["lost by force"] += len(lost)
@@ -294,9 +305,9 @@ def replicator(node: Node) -> RaftReplicator | None:
     return found
 
 
-def simulate(seed: int, strategy: Strategy, *, takeovers: int = 0) -> Run:
+def simulate(seed: int, strategy: Strategy, *, takeovers: int = 0, corrupts: bool = False) -> Run:
     """Run and validate one seed."""
-    run = Run(seed, strategy, takeovers=takeovers)
+    run = Run(seed, strategy, takeovers=takeovers, corrupts=corrupts)
     try:
         run_deterministic(run.run, seed)
     except BaseException as error:
@@ -309,13 +320,14 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--first-seed", type=int, default=1)
     parser.add_argument("--takeovers", type=int, default=0, help="rounds of kill and promotion in each run")
+    parser.add_argument("--corrupt", action="store_true", help="also corrupt the log of each master that is replaced")
     arguments = parser.parse_args()
     logging.disable(logging.CRITICAL)
     failed = 0
     for strategy in (Strategy.SYNC, Strategy.ASYNC):
         reached: Counter[str] = Counter()
         for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
-            run = simulate(seed, strategy, takeovers=arguments.takeovers)
+            run = simulate(seed, strategy, takeovers=arguments.takeovers, corrupts=arguments.corrupt)
             reached += run.reached
             for violation in run.violations:
                 failed += 1

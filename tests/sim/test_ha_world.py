@@ -24,6 +24,12 @@ def test_what_a_forced_promotion_loses_is_saved() -> None:
     assert run.reached["lost by force"]
 
 
+@pytest.mark.parametrize("strategy", [Strategy.SYNC, Strategy.ASYNC])
+@pytest.mark.parametrize("seed", [4, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 15))])
+def test_a_former_master_with_a_corrupt_log_rejoins(strategy: Strategy, seed: int) -> None:
+    assert simulate(seed, strategy, takeovers=2, corrupts=True).violations == []
+
+
 @pytest.mark.long
 def test_the_same_seed_gives_the_same_run() -> None:
     first, second = simulate(3, Strategy.SYNC), simulate(3, Strategy.SYNC)

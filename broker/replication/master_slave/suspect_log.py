@@ -204,7 +204,7 @@ class Rewinding:
             extra={"group": self._name, "after": to.index, "last": self._log.last.index},
         )
         await group.hold()
-        await self._diverged.save_after(to.index)
+        await self._diverged.save_from(to.end)
         await rewind_store(self._log, self._fs, StoredEntryId(to.index, to.term, to.crc, to.end))
         raise ReopenPlanned(f"rewound to entry {to.index}, after which the master's log differs; reopening the store")
 

@@ -1,0 +1,54 @@
+"""Reads the intact entries in a log's files, including those after damage, where recovery stops."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from broker.store.entry import HEADER_BYTES, MARKER, Entry, parse_entry, parse_header
+from broker.store.errors import EntryDamaged
+from broker.store.fs import File, FileSystem
+from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
+
+__all__ = ["intact_entries", "segment_bases"]
+
+CHUNK_BYTES: Final = 1 << 20
+
+
+async def segment_bases(fs: FileSystem) -> list[int]:
+    """Return the positions at which the log's files start, in order."""
+    return sorted(base for name in await fs.listdir(LOG_DIR) if (base := segment_base(name)) is not None)
+
+
+async def intact_entries(fs: FileSystem, lineage: int, position: int) -> list[Entry]:
+    """Return the next batch of intact entries that start at or after a position, or [] at the end. Raises OSError."""
+    bases = await segment_bases(fs)
+    first = max((base for base in bases if base <= position), default=0)
+    for base in (base for base in bases if base >= first):
+        file = await fs.open(segment_path(base))
+        try:
+            if entries := await _search(file, lineage, base, max(position - base, 0)):
+                return entries
+        finally:
+            with trio.CancelScope(shield=True):  # only closes the file
+                await file.aclose()
+    return []
+
+
+async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entry]:
+    entries: list[Entry] = []
+    while not entries and (data := await file.pread(HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
+        at = 0
+        while 0 <= (start := data.find(MARKER, at)) < CHUNK_BYTES:
+            at = start + 1
+            with suppress(EntryDamaged):
+                header = parse_header(data, start)
+                if (header.lineage, header.position) == (lineage, base + offset + start):
+                    at = start + header.size
+                    if (missing := start + header.data_size - len(data)) > 0:
+                        data += await file.pread(HEADER_BLOCK_BYTES + offset + len(data), missing)
+                    entries.append(parse_entry(data, start))
+        offset += max(at, CHUNK_BYTES)
+    return entries
