@@ -87,7 +87,8 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "dLegerSelfId": "this replica's id in `dLegerPeers`",
         "dLegerGroup": "accepted for compatibility with RocketMQ; must equal `brokerName`",
         "maintenanceNode": "this replica hands over leadership and gets none back; `trimq machine maintenance` sets it",
-        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 s",
+        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 s. "
+        "By default, it is the one with the lowest id",
         "raftBindAddress": "the address on which replication listens, for a machine behind NAT. Defaults to this replica's IP address in `dLegerPeers`, or else `bindAddress`",
         "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
         "raftElectionMs": "the election timeout; at least four heartbeats, and the same in all files of a process. Raise it on machines that stall",

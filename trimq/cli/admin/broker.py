@@ -128,7 +128,7 @@ async def ha_status(admin: Admin, cluster: str | None, broker: str | None, as_js
 @json_option
 @with_admin
 async def epochs(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
-    """Show the byte range of each term in each replica's log."""
+    """Show the byte range of each term in each registered replica's log."""
 
     async def read(address: str) -> Mapping[str, str]:
         return {str(term): f"{it.start} to {it.stop}" for term, it in (await admin.replica_terms(address)).items()}
