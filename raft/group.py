@@ -161,6 +161,8 @@ class RaftGroup:
         self._members = PeerDirectory(settings, transport)
         self._bootstrap = Bootstrap(settings, storage, hard, self._members, rng, incarnation)
         self._witness = OldCopyDetector(hard)
+        self._unchecked_hellos: dict[NodeId, dict[str, Any]] = {}
+        """Those that arrived while the log was damaged, so that its end was unknown."""
         self._objection: OldCopyEvidence | None = None
         """Evidence of an old copy that has not been passed to the core yet."""
         self.old_copy = ""
@@ -361,6 +363,8 @@ class RaftGroup:
             self._repairing = True
             self._host.log_released()
             return
+        while self._unchecked_hellos:
+            self._check_old_copy(*self._unchecked_hellos.popitem(), self.introduction)
         config = self._node.config
         self._start_writer()
         self.core = RaftCore(
@@ -644,7 +648,12 @@ class RaftGroup:
     def _compare_memories(self, peer: Introduction, hello: dict[str, Any], me: Introduction) -> None:
         if self._witness.note(peer, [member.id for member in self._members.all]):
             self.call(lambda core, now_ms: core.remember(now_ms))
-        last = self.core.last.index if self.core is not None else self.storage.last.index
+        self._check_old_copy(peer.node_id, hello, me)
+
+    def _check_old_copy(self, peer: NodeId, hello: dict[str, Any], me: Introduction) -> None:
+        last: int | None = self.core.last.index if self.core is not None else self.storage.last.index
+        if self.core is None and self.storage.damage is not None:
+            self._unchecked_hellos[peer], last = hello, None
         objection = self._witness.objection(hello, me, self._bootstrap.first_starts, last)
         if objection is None or self.old_copy:
             return
@@ -654,7 +663,7 @@ class RaftGroup:
             extra={
                 "group": self.settings.group,
                 "node": self.node_id,
-                "peer": peer.node_id,
+                "peer": peer,
                 "reason": objection.reason,
             },
         )

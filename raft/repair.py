@@ -51,7 +51,10 @@ Send = Callable[[NodeId, Sequence[Any], Sequence[bytes]], bool]
 class RepairServer:
     """Serves the repair requests of other replicas, one at a time."""
 
-    def __init__(self, storage: LogStorage, commit: Callable[[], int], send: Send) -> None:
+    def __init__(
+        self, storage: LogStorage, commit: Callable[[], int], send: Send, leads: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._leads = leads
         self._storage = storage
         self._commit = commit
         self._send = send
@@ -78,7 +81,12 @@ class RepairServer:
         """Return whether the entries after `prev` have expired or were superseded. Only an undamaged log shows that."""
         storage = self._storage
         committed = storage.entry_id(self._commit())
-        is_superseded = committed is not None and committed.term > prev.term and not self._has(prev)
+        if self._has(prev):  # whatever a leader appends is new
+            is_superseded = (
+                self._leads() and committed is not None and committed.index == storage.last.index == prev.index
+            )
+        else:
+            is_superseded = committed is not None and committed.term > prev.term
         return storage.damage is None and (prev.index + 1 < storage.first_index or is_superseded)
 
     def _has(self, entry: EntryId) -> bool:

@@ -78,10 +78,12 @@ class OldCopyDetector:
         return {node: [*incarnation, self._held.get(node, 0)] for node, incarnation in sorted(self._hard.peers.items())}
 
     @staticmethod
-    def objection(hello: Mapping[str, Any], me: Introduction, first_starts: int, last: int) -> OldCopyEvidence | None:
+    def objection(
+        hello: Mapping[str, Any], me: Introduction, first_starts: int, last: int | None
+    ) -> OldCopyEvidence | None:
         """Return the evidence in a member's hello that this store is an old copy, or None. Raises CodecError.
 
-        `first_starts` is the store's start count when this process started, and `last` is its last index.
+        `first_starts` is the store's start count when this process started, and `last` is its last index, if known.
         """
         known = hello.get("known", {})
         if not isinstance(known, dict):
@@ -98,6 +100,6 @@ class OldCopyDetector:
             return None
         if incarnation != me.incarnation and starts >= first_starts:
             return OldCopyEvidence(starts, f"it was started {starts} times before, but this is start {first_starts}")
-        if held > last:
+        if last is not None and held > last:
             return OldCopyEvidence(starts, f"it had acknowledged entry {held}, but its log ends at {last}")
         return None

@@ -6,7 +6,8 @@ master returns with messages that no slave had. Before the log is replaced or tr
 diverged` lists and resends. The replica reports each file until an operator deletes it.
 
 Before its log is replaced, a replica finds where it forks from the group's with a binary search against the leader.
-A damaged replica knows no leader, so it asks every connected peer and saves what none of them has.
+A damaged replica knows no leader, so it asks every connected peer and saves what none of them has. An absent peer
+may have them, so that file's name ends with the last entry's CRC, and it is deleted if that entry is committed here.
 
     [PROBE, index, header CRC, term, end position]      (before 0.4, without the last two)
     [MATCH, index, whether the peer's log has that entry, or had it until it expired]
@@ -47,7 +48,7 @@ PROBE: Final = 9
 MATCH: Final = 10
 EVERY_INDEX: Final = 1 << 64
 
-_NAME: Final = re.compile(r"(\d+-\d+)-(\d+)\.records")
+_NAME: Final = re.compile(r"(\d+-\d+)-(\d+)(?:-[0-9a-f]{8})?\.records")
 _POLL_S: Final = 1.0
 _PROBE_TIMEOUT_S: Final = 2.0
 
@@ -62,6 +63,11 @@ async def delete_copy_of(commit_log: CommitLog, fs: FileSystem) -> None:
         if path.startswith(f"{DIRECTORY}/{last.term}-{last.index}-"):
             await fs.unlink(path)
             await fs.sync_dir(DIRECTORY)
+
+
+def _path(last: StoredEntryId, count: int, *, is_tentative: bool) -> str:
+    suffix = f"-{last.crc:08x}" if is_tentative else ""
+    return f"{DIRECTORY}/{last.term}-{last.index}-{count}{suffix}.records"
 
 
 async def _saved_files(fs: FileSystem) -> dict[str, int]:
@@ -188,7 +194,7 @@ class DivergedMessages:
                 if not count:
                     await fs.unlink(temporary)
         if count:
-            path = f"{DIRECTORY}/{last.term}-{last.index}-{count}.records"
+            path = _path(last, count, is_tentative=self._is_damaged)
             await fs.rename(temporary, path)
             await fs.sync_dir(DIRECTORY)
             await fs.sync_dir("")
@@ -236,7 +242,20 @@ class DivergedMessages:
 
     async def _list(self) -> None:
         async with self._saving:
-            self.files = await _saved_files(self._fs)
+            files = await _saved_files(self._fs)
+            for path in [path for path, count in files.items() if self._is_restored(path, count)]:
+                await self._fs.unlink(path)
+                del files[path]
+                self._saved = None
+                log.info("the saved messages are in the log again", extra={"group": self._group, "file": path})
+            self.files = files
+
+    def _is_restored(self, path: str, count: int) -> bool:
+        """Return whether a file is from a damaged log, and all its entries have been committed here since."""
+        last = self._log.entry_id(int(path.split("-")[1]))
+        if last is None or self._is_damaged or self._log.suspect or last.index > self._log.marks.values.floor.index:
+            return False
+        return path == _path(last, count, is_tentative=True)
 
     async def _probe(self, entry: StoredEntryId, peer: str) -> bool | None:
         self._probed, self._matches, self._responded = (peer, entry.index), None, trio.Event()

@@ -352,8 +352,8 @@ class GroupTurns:
 
     async def save_lost(self, peers: Sequence[str]) -> bool:
         """Save what this replica may have acknowledged and the peers lack. Return whether that is done."""
-        commit = self.core.commit if self.core is not None else max(self.proposals.commit, self.proposals.mark.found)
-        return await self.diverged.save_if_lost(commit if self.plain else EVERY_INDEX, peers)
+        core = self.core  # a damaged log has none, and cannot tell how much was committed
+        return await self.diverged.save_if_lost(core.commit if core is not None and self.plain else EVERY_INDEX, peers)
 
     def replace_log(self) -> None:
         """Replace this log with a peer's."""

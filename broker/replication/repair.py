@@ -68,7 +68,7 @@ class LogRepair:
         self._hard = hard
         self._store = store
         self._labels = {"group": group.settings.group, "node": group.node_id}
-        self._session = RepairServer(storage, lambda: commit() if serves() else 0, group.send_bulk)
+        self._session = RepairServer(storage, lambda: commit() if serves() else 0, group.send_bulk, self._leads)
         self._repairer = Repairer(storage, lambda: group.members.connected_ids, group.send_bulk)
         self._source = InstallSource(lambda: open_exported_files(store, self._may_export), group.send_bulk)
         self._installer = Installer(StagedFiles(store.fs), group.send_bulk, self._wants, self._prepare_switch, token)
@@ -91,6 +91,9 @@ class LogRepair:
                     await self._install()
                 elif self._installer.offered.is_set():
                     await self._take_offer()
+
+    def _leads(self) -> bool:
+        return self._group.core is not None and self._group.core.role is CoreRole.LEADER
 
     def _may_export(self) -> bool:
         """Return whether files may be exported. A Raft leader may at once: its first commit can need the requester."""

@@ -33,8 +33,6 @@ class CommitMark:
     def __init__(self, write: Callable[[int, bytes], None] | None = None) -> None:
         self.index = 0
         """The marked index, or 0 if there is no valid mark."""
-        self.found = 0
-        """The highest index that any mark called committed at startup. A damaged log may end before it."""
         self._write = write
 
     def advance(self, index: int, term: int, crc: int) -> None:
@@ -57,11 +55,9 @@ async def open_commit_mark(fs: FileSystem, log: CommitLog) -> AsyncIterator[Comm
             if isinstance(file, ImmediateFile):
                 mark = CommitMark(file.write_now)
             marked, term, crc = _MARK.unpack(await file.pread(0, _MARK.size))
-            mark.found = marked
             entry = log.entry_id(marked)
             if entry is not None and (entry.term, entry.crc) == (term, crc):
                 mark.index = marked
-        mark.found = max(mark.found, log.marks.values.floor.index)
         yield mark
     finally:
         if file is not None:

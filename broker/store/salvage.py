@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from typing import Final
 
 import trio
 
 from broker.store.entry import HEADER_BYTES, MARKER, Entry, parse_entry, parse_header
-from broker.store.errors import EntryDamaged
+from broker.store.errors import EntryDamaged, TierError
 from broker.store.fs import File, FileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
 
 __all__ = ["intact_entries", "segment_bases"]
 
 CHUNK_BYTES: Final = 1 << 20
+PAGE_BYTES: Final = 4096
 
 
 async def segment_bases(fs: FileSystem) -> list[int]:
@@ -39,7 +41,7 @@ async def intact_entries(fs: FileSystem, lineage: int, position: int) -> list[En
 
 async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entry]:
     entries: list[Entry] = []
-    while not entries and (data := await file.pread(HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
+    while not entries and (data := await _read(file, HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
         at = 0
         while 0 <= (start := data.find(MARKER, at)) < CHUNK_BYTES:
             at = start + 1
@@ -48,7 +50,24 @@ async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entr
                 if (header.lineage, header.position) == (lineage, base + offset + start):
                     at = start + header.size
                     if (missing := start + header.data_size - len(data)) > 0:
-                        data += await file.pread(HEADER_BLOCK_BYTES + offset + len(data), missing)
+                        data += await _read(file, HEADER_BLOCK_BYTES + offset + len(data), missing)
                     entries.append(parse_entry(data, start))
         offset += max(at, CHUNK_BYTES)
     return entries
+
+
+async def _read(file: File, at: int, size: int) -> bytes:
+    """Read a range, with zeros for bad pages. Raises OSError if the whole disk or the tier fails, which may pass."""
+    try:
+        return await file.pread(at, size)
+    except OSError as error:
+        if error.errno != errno.EIO or isinstance(error, TierError):
+            raise
+    pages = []
+    for start in range(at - at % PAGE_BYTES, at + size, PAGE_BYTES):
+        try:
+            pages.append(await file.pread(start, PAGE_BYTES))
+        except OSError:
+            await file.pread(0, HEADER_BLOCK_BYTES)  # raises unless the rest of the disk works
+            pages.append(bytes(PAGE_BYTES))
+    return b"".join(pages)[at % PAGE_BYTES :][:size]

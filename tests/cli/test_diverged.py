@@ -17,10 +17,9 @@ from trio.testing import MockClock
 import trimq
 from broker.config import Strategy
 from broker.stopped_stores import open_stopped
-from broker.store.entry import MARKER
 from broker.store.fs import read_whole
-from broker.store.segment import segment_path
-from tests.broker.machines import in_sync, open_cluster, open_master_slave, until
+from tests.broker.helpers.lost_tails import expire_log, saved_by
+from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import open_user
 from tests.cli.site import Site, open_site
 from tests.replication.raft_cluster import bring_back, copy_of
@@ -167,18 +166,6 @@ async def test_an_unacknowledged_tail_is_no_divergence(
         assert await bodies(site) == []
 
 
-async def expire_log(cluster, node):
-    """Write and wait until retention has deleted the entries that the node has now, and the next ten."""
-    store = node.replica().store
-    last = store.log.last.index + 10
-    while store.log.first_index <= last:
-        async with open_user(cluster.world, node.replica().address) as user:
-            for _ in range(6):
-                await user.send("T", bytes(1 << 20))
-        await store.snapshot()
-        await trio.sleep(35)
-
-
 @pytest.mark.parametrize("after_retention", [False, True])
 @pytest.mark.parametrize("alone", [[], [b"last"], [b"alone 1", b"alone 2"]])
 async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock, alone, after_retention) -> None:
@@ -199,71 +186,6 @@ async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clo
         await master.start()
         await until(lambda: len(in_sync(cluster)) == 2, 60)
         assert await saved_by(cluster, master) == ([alone] if alone else [])
-
-
-async def saved_by(cluster, node):
-    disk = cluster.world.disk(f"n{node.number}/broker-a")
-    files = [await read_whole(disk, path) for path, _ in node.replica().replicator.status().diverged]
-    return [[bytes(record.body) for record in unpack_records(each)] for each in files]
-
-
-async def send_each(cluster, node, *bodies):
-    async with open_user(cluster.world, node.replica().address) as user:
-        for body in bodies:
-            assert (await user.send("T", body)).code == 0
-    await trio.sleep(2)
-
-
-def corrupt(cluster, node, body, part):
-    disk, path = cluster.world.disk(f"n{node.number}/broker-a"), segment_path(0)
-    at = disk.content(path).index(body)
-    disk.flip(path, at if part == "body" else disk.content(path).rindex(MARKER, 0, at))
-
-
-@pytest.mark.parametrize("after_retention", [False, True])
-@pytest.mark.parametrize("part", ["header", "body"])
-@pytest.mark.parametrize("hit", [b"shared 1", b"alone 1", b"alone 2", b"alone 3"])
-async def test_a_former_master_with_a_corrupt_log_saves_what_is_intact(autojump_clock, hit, part, after_retention):
-    alone = [b"alone 1", b"alone 2", b"alone 3"]
-    async with open_master_slave(Strategy.ASYNC, slaves=1, reserved_s=30) as cluster:
-        master, slave = cluster.nodes
-        await send_each(cluster, master, b"shared 1", b"shared 2")
-        await slave.kill()
-        await send_each(cluster, master, *alone)
-        await master.kill()
-        await slave.start()
-        await trio.sleep(1)
-        await slave.replica().replicator.promote(force=True)
-        if after_retention:
-            await expire_log(cluster, await cluster.ready())
-        corrupt(cluster, master, hit, part)
-        await master.start()
-        await until(lambda: len(in_sync(cluster)) == 2, 60)
-        assert await saved_by(cluster, master) == [[body for body in alone if body != hit]]
-
-
-@pytest.mark.parametrize("has_lost", [False, True])
-async def test_a_corrupt_raft_replica_saves_only_what_its_group_lost(autojump_clock, has_lost):
-    async with open_cluster(reserved_s=30) as cluster:
-        witness = await cluster.ready()
-        restored, absent = cluster.followers()
-        await send_each(cluster, witness, b"shared")
-        disk = cluster.world.disk(f"n{restored.number}/broker-a")
-        backup = copy_of(disk)
-        await absent.kill()
-        await send_each(cluster, witness, b"first", b"second", b"third")
-        await witness.kill()
-        await restored.kill()
-        if has_lost:
-            bring_back(disk, backup)
-        await restored.start()
-        await absent.start()
-        await cluster.ready()
-        corrupt(cluster, witness, b"second", "header")
-        await witness.start()
-        await trio.sleep(30)
-        assert witness.replica().store.log.last == (await cluster.ready()).replica().store.log.last
-        assert await saved_by(cluster, witness) == ([[b"first", b"third"]] if has_lost else [])
 
 
 @asynccontextmanager
