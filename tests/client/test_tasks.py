@@ -734,6 +734,23 @@ async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     assert billed == [0, 1]
 
 
+@in_cluster(Setup(accounts=True), groups=1)
+async def test_a_result_outlasts_an_exceeded_quota(cluster, mq):
+    rights = rights_of(send=["*"], read=["*"], use=["*"], create=["*"], configure=["*"])
+    await mq.admin.create_account("shop", secret=SECRET, rights=rights)
+    worker, _, billed = shop(lambda: cluster.connect("shop", client_id="worker"))
+    web, bill, _ = shop(cluster.connect)
+    async with worker.open(), web.sending():
+        await result_of(await bill.send(0))
+        await mq.admin.set_quotas("shop", {"topics": 1})
+        await mq.admin.delete_topic("bill-results")
+        job = await bill.send(1)
+        await trio.sleep(15)
+        await mq.admin.set_quotas("shop", {"topics": 9})
+        assert await result_of(job, 60) == Invoice(1, Decimal(2))
+    assert billed == [0, 1]
+
+
 @in_cluster(groups=1, auto_create_topic=True)
 async def test_a_relay_keeps_its_promises_after_a_deletion_and_on_a_full_disk(cluster, mq):
     app, bill, _ = shop(cluster.connect)

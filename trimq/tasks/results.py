@@ -53,8 +53,8 @@ def result_message(topic: str, job: str, outcome: Outcome) -> Message:
 
 
 def is_final(error: TrimqError) -> bool:
-    """Return whether it is no use to send a result again. A topic is read-only only while an operator works on it."""
-    return isinstance(error, BadRequest | Denied) and error.reason != Reason.READ_ONLY
+    """Return whether it is no use to send a result again. A read-only topic and an exceeded quota are temporary."""
+    return isinstance(error, BadRequest | Denied) and error.reason not in (Reason.READ_ONLY, Reason.OVER_QUOTA)
 
 
 class ResultWriter:
