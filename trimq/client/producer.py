@@ -366,7 +366,10 @@ class Producer:
         fields = send_fields(queue, [outgoing], self.group, self._instance.clock.wall_ms())
         command = Command(code=RequestCode.SEND_MESSAGE_V2, ext=fields, body=outgoing.body)
         with anyio.CancelScope(deadline=deadline_for(self._instance.default_timeout)):
-            for addr in self._instance.targets(await self._instance.routes.find_owner(queue)):
+            routes = self._instance.routes
+            if not self._instance.targets(await routes.find_owner(queue)):
+                await self._partitioners.find(queue.topic)
+            for addr in self._instance.targets(routes.owner(queue)):
                 await self._instance.links.get(addr)
                 await self._instance.remoting.oneway(addr, command)
                 return
