@@ -14,9 +14,11 @@ import pytest
 import trimq
 from trimq import Message, blocking
 from trimq.app import HandlerOptions
+from trimq.client.bodies import check_decodable, decoder
 from trimq.client.model import MessageFields
 from trimq.client.options import ConnectOptions, PopOptions, ProducerOptions, PushOptions, SendingOptions
 from trimq.errors import BadRequest
+from trimq.tasks.arguments import Codec
 
 
 @dataclass
@@ -104,3 +106,15 @@ def test_through_a_broker(mq) -> None:
 def test_typed_options_are_those_of_the_calls_they_go_to(typed: type, sources: list, others: set[str]) -> None:
     accepted = {name for source in sources for name in inspect.signature(source).parameters}
     assert accepted ^ typed.__annotations__.keys() == others
+
+
+def test_a_model_can_be_part_of_a_union():
+    class Line(pydantic.BaseModel):
+        count: int
+
+    kind = int | Line | list[Line]
+    check_decodable(kind)
+    for decode in decoder(kind), Codec(kind).decode:
+        assert [*map(decode, (b"1", b'{"count": 2}', b'[{"count": 3}]'))] == [1, Line(count=2), [Line(count=3)]]
+        with pytest.raises(ValueError, match="count"):
+            decode(b"{}")

@@ -10,6 +10,7 @@ from typing import Any, Final, NewType
 import msgspec
 
 from trimq.client.aliases import exchanges_keys, has_write_only_keys, with_readable_keys
+from trimq.client.pydantic_types import has_nested_models, pydantic_decoder
 from trimq.errors import BadRequest
 
 __all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain"]
@@ -109,7 +110,12 @@ def _validator(kind: Any) -> Callable[[bytes], Any]:
         return kind.model_validate_json  # type: ignore[no-any-return]
     if hasattr(kind, "__pydantic_validator__"):  # a pydantic dataclass
         return kind.__pydantic_validator__.validate_json  # type: ignore[no-any-return]
-    return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
+    try:
+        return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
+    except TypeError:
+        if not has_nested_models(kind):
+            raise
+    return pydantic_decoder(kind)
 
 
 def check_decodable(kind: Any) -> None:
@@ -119,7 +125,7 @@ def check_decodable(kind: Any) -> None:
     decoder(kind)
     while isinstance(kind, NewType) or hasattr(kind, "__metadata__"):
         kind = kind.__supertype__ if isinstance(kind, NewType) else kind.__origin__
-    if _is_json_base(kind) or _is_pydantic(kind) or hasattr(kind, "__pydantic_validator__"):
+    if _is_json_base(kind) or _is_pydantic(kind) or hasattr(kind, "__pydantic_validator__") or has_nested_models(kind):
         return
     found = msgspec.inspect.type_info(kind)
     if isinstance(found, msgspec.inspect.CustomType) and found.cls is kind:

@@ -10,7 +10,6 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime
 from enum import Enum
 from functools import cache
-from importlib import import_module
 from itertools import repeat
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
@@ -19,6 +18,7 @@ import msgspec
 
 from trimq.client.bodies import check_decodable, decoder, encode, explain
 from trimq.client.model import InvalidBody, Received, Retry
+from trimq.client.pydantic_types import has_constraints, has_nested_models, pydantic_decoder, type_adapter
 from trimq.errors import BadRequest
 from trimq.tasks.resources import Resources, annotations_of, injected
 
@@ -192,15 +192,13 @@ class Codec:
     def __init__(self, kind: Any) -> None:
         self._constrain: Callable[[object], Any] = lambda value: value
         self._kind = kind
-        if _has_nested_models(kind):
-            if _has_constraints(kind, "msgspec"):
-                raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
-            self._decode = _adapter(kind).validate_json
+        if has_nested_models(kind):
+            self._decode = pydantic_decoder(kind)
             return
         check_decodable(kind)
         self._decode = decoder(kind)
-        if _has_constraints(kind, "pydantic", "annotated_types"):  # msgspec ignores pydantic's
-            validate = _adapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
+        if has_constraints(kind, "pydantic", "annotated_types"):  # msgspec ignores pydantic's
+            validate = type_adapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
             self._constrain = lambda value: validate((value,))[0]
 
     def decode(self, encoded: bytes) -> Any:
@@ -212,33 +210,6 @@ class Codec:
         _refuse_lossy(value, encoded)
         _refuse_changed(value, decoded := self._decode(encoded), self._kind)
         self._constrain(decoded)
-
-
-def _adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optional
-    try:
-        pydantic = import_module("pydantic")
-    except ImportError:
-        raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
-    try:
-        return pydantic.TypeAdapter(kind, **options)
-    except pydantic.PydanticUserError as error:
-        raise BadRequest(str(error).partition("\n")[0]) from None
-
-
-def _has_nested_models(kind: Any) -> bool:
-    """Return whether a generic type has pydantic dataclasses or a union of models, which only pydantic can read."""
-    parts = get_args(kind)
-    models = [each for each in parts if hasattr(each, "__pydantic_validator__")]
-    if any(map(is_dataclass, models)) or (len(models) > 1 and get_origin(kind) in (Union, UnionType)):
-        return True
-    return any(map(_has_nested_models, parts))
-
-
-def _has_constraints(kind: Any, *libraries: str) -> bool:
-    metadata = getattr(kind, "__metadata__", ())
-    if any(type(each).__module__.startswith(libraries) for each in metadata):
-        return True
-    return any(_has_constraints(part, *libraries) for part in get_args(kind))
 
 
 class Arguments:

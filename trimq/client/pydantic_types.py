@@ -1,0 +1,48 @@
+"""Types that only pydantic can validate. It is imported on first use, because it is optional."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import is_dataclass
+from importlib import import_module
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
+
+from trimq.errors import BadRequest
+
+__all__ = ["has_constraints", "has_nested_models", "pydantic_decoder", "type_adapter"]
+
+
+def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
+    """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it cannot check all of it."""
+    if has_constraints(kind, "msgspec"):
+        raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
+    return type_adapter(kind).validate_json  # type: ignore[no-any-return]
+
+
+def type_adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optional
+    try:
+        pydantic = import_module("pydantic")
+    except ImportError:
+        raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
+    try:
+        return pydantic.TypeAdapter(kind, **options)
+    except pydantic.PydanticUserError as error:
+        raise BadRequest(str(error).partition("\n")[0]) from None
+
+
+def has_nested_models(kind: Any) -> bool:
+    """Return whether a generic type has pydantic dataclasses or a model in a union, which msgspec cannot read."""
+    parts = get_args(kind)
+    models = [each for each in parts if hasattr(each, "__pydantic_validator__")]
+    is_union = get_origin(kind) in (Union, UnionType) and sum(each is not NoneType for each in parts) > 1
+    if any(map(is_dataclass, models)) or (models and is_union):
+        return True
+    return any(map(has_nested_models, parts))
+
+
+def has_constraints(kind: Any, *libraries: str) -> bool:
+    metadata = getattr(kind, "__metadata__", ())
+    if any(type(each).__module__.startswith(libraries) for each in metadata):
+        return True
+    return any(has_constraints(part, *libraries) for part in get_args(kind))
