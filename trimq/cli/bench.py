@@ -137,7 +137,9 @@ def latency(
 @bench.command()
 @namesrv_option
 @_topic
-@click.option("--messages", type=click.IntRange(256), default=50_000, show_default=True)
+@click.option(
+    "--messages", type=click.IntRange(256), default=50_000, show_default=True, help="Rounded down to a multiple of 256."
+)
 @click.option("--consumers", type=click.IntRange(1), multiple=True, default=(1,), show_default=True)
 @click.option("--bytes", "body_bytes", type=click.IntRange(1), default=1024, show_default=True)
 @json_option
