@@ -734,7 +734,7 @@ async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     assert billed == [0, 1]
 
 
-@in_cluster(Setup(accounts=True), groups=1)
+@in_cluster(Setup(accounts=True), groups=1, auto_create_topic=True)
 async def test_a_result_outlasts_an_exceeded_quota(cluster, mq):
     rights = rights_of(send=["*"], read=["*"], use=["*"], create=["*"], configure=["*"])
     await mq.admin.create_account("shop", secret=SECRET, rights=rights)
@@ -744,8 +744,10 @@ async def test_a_result_outlasts_an_exceeded_quota(cluster, mq):
         await result_of(await bill.send(0))
         await mq.admin.set_quotas("shop", {"topics": 1})
         await mq.admin.delete_topic("bill-results")
+        await trio.sleep(40)
         job = await bill.send(1)
-        await trio.sleep(15)
+        await trio.sleep(60)
+        assert "bill-results" not in await mq.admin.topics()
         await mq.admin.set_quotas("shop", {"topics": 9})
         assert await result_of(job, 60) == Invoice(1, Decimal(2))
     assert billed == [0, 1]
