@@ -149,7 +149,20 @@ class DivergedMessages:
             first = await self._entry_at(max(forks))
             if first is not None and first.index <= acknowledged:
                 await self.save_from(max(forks))
+            if self._is_damaged:
+                await self._report_missing_end(peers)
             return True
+
+    async def _report_missing_end(self, peers: Sequence[str]) -> None:
+        """Log an error if the damage has destroyed the last committed entries, and no peer has them."""
+        floor = self._log.marks.values.floor
+        if floor.end <= self._log.last.end or await self._read(self._log.last.end):
+            return
+        if not any([await self._probe(floor, peer) for peer in peers]):
+            log.error(
+                "committed entries are missing here, and no connected peer has them",
+                extra={"group": self._group, "up_to": floor.index},
+            )
 
     async def _find_fork(self, peer: str) -> int | None:
         """Return the position from which the peer lacks this log's entries, or None if it does not respond."""

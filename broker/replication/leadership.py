@@ -499,7 +499,8 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
     elif not detail and group.core.health is CoreHealth.SUSPECT:
         why = f"the store is an old copy: {group.old_copy}" if group.old_copy else "acknowledged entries may be missing"
         command = advice(group.settings.group, group.node_id)
-        detail = f"{why}; it will catch up from a leader. If none can be elected without it, run {command}"
+        chosen = "elected without it" if group.core.plain else "promoted with trimq admin group promote"
+        detail = f"{why}; it will catch up from a leader. If none can be {chosen}, run {command}"
     elif not detail and store.log.lacks_start:
         detail = INCOMPLETE
     return _HEALTH[group.core.health], detail

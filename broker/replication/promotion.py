@@ -196,7 +196,8 @@ def _missing(core: RaftCore, votes: dict[NodeId, bool]) -> str:
     words = [f"{len(granted)} of {needed} votes ({needed - len(granted)} missing, {detail.strategy})"]
     if refused:
         words.append(
-            f"{', '.join(refused)} refused: it is in contact with a master, or has a newer log (promote it instead)"
+            f"{', '.join(refused)} refused: it is in contact with a master, has a newer log (promote it instead), "
+            "or is suspect (see trimq broker show)"
         )
         words.append("if the master is running, use trimq broker transfer")
     elif silent:

@@ -13,7 +13,7 @@ from broker.store.errors import EntryDamaged, TierError
 from broker.store.fs import File, FileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
 
-__all__ = ["intact_entries", "segment_bases"]
+__all__ = ["intact_entries", "read_skipping_bad_pages", "segment_bases"]
 
 CHUNK_BYTES: Final = 1 << 20
 PAGE_BYTES: Final = 4096
@@ -41,7 +41,9 @@ async def intact_entries(fs: FileSystem, lineage: int, position: int) -> list[En
 
 async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entry]:
     entries: list[Entry] = []
-    while not entries and (data := await _read(file, HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
+    while not entries and (
+        data := await read_skipping_bad_pages(file, HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)
+    ):
         at = 0
         while 0 <= (start := data.find(MARKER, at)) < CHUNK_BYTES:
             at = start + 1
@@ -50,14 +52,17 @@ async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entr
                 if (header.lineage, header.position) == (lineage, base + offset + start):
                     at = start + header.size
                     if (missing := start + header.data_size - len(data)) > 0:
-                        data += await _read(file, HEADER_BLOCK_BYTES + offset + len(data), missing)
+                        data += await read_skipping_bad_pages(file, HEADER_BLOCK_BYTES + offset + len(data), missing)
                     entries.append(parse_entry(data, start))
         offset += max(at, CHUNK_BYTES)
     return entries
 
 
-async def _read(file: File, at: int, size: int) -> bytes:
-    """Read a range, with zeros for bad pages. Raises OSError if the whole disk or the tier fails, which may pass."""
+async def read_skipping_bad_pages(file: File, at: int, size: int) -> bytes:
+    """Read a range, with zeros for unreadable pages, so that checksums report them as damage.
+
+    Raises OSError if the whole disk or the tier fails, which may pass.
+    """
     try:
         return await file.pread(at, size)
     except OSError as error:

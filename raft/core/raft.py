@@ -793,8 +793,6 @@ class RaftCore:
 
     def _on_vote_request(self, request: VoteRequest) -> None:
         sticky = self._has_leader_contact and not request.transfer
-        if not sticky and self._abstains(request):
-            return
         if request.pre:
             granted = self._would_grant(request) and not sticky
             self._send(
@@ -816,12 +814,6 @@ class RaftCore:
         self._send_after_writes(
             VoteReply(self.term, self.id, request.sender, request.nonce, False, granted, sticky and not granted)
         )
-
-    def _abstains(self, request: VoteRequest) -> bool:
-        """Return whether to stay silent. Outside Raft a rejection is a veto, which being suspect does not justify."""
-        if self.health != Health.SUSPECT or self.rules.keeps_committed(self):
-            return False
-        return request.term > self.term and (self._is_up_to_date(request.last) or self.rules.yields_tail(self, request))
 
     def _would_grant(self, request: VoteRequest) -> bool:
         """Return whether this replica may vote for the sender, ignoring leader stickiness.

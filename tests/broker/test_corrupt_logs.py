@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 import trio
 
 from broker.config import Strategy
 from broker.store.entry import MARKER
+from broker.store.fs_memory import _MemoryFile
+from broker.store.scrub import SCRUB_FIRST_S
 from broker.store.segment import segment_path
 from tests.broker.helpers.lost_tails import expire_log, saved_by
 from tests.broker.machines import in_sync, open_cluster, open_master_slave, until
@@ -87,7 +91,7 @@ async def test_a_repaired_replica_votes_while_another_is_down(autojump_clock):
         await send_each(cluster, await cluster.ready(), b"fourth")
 
 
-async def test_a_log_that_was_truncated_before_the_fork_rejoins_an_idle_group(autojump_clock):
+async def test_a_log_that_was_truncated_before_the_fork_rejoins_an_idle_group(autojump_clock, caplog):
     async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
         master, slave = cluster.nodes
         await send_each(cluster, master, b"shared")
@@ -101,6 +105,25 @@ async def test_a_log_that_was_truncated_before_the_fork_rejoins_an_idle_group(au
         disk.replace(segment_path(0), disk.content(segment_path(0)).partition(b"shared")[0])
         await master.start()
         await until(lambda: len(in_sync(cluster)) == 2, 60)
+    assert "committed entries are missing here" in caplog.text
+
+
+async def test_an_unreadable_sector_is_repaired_from_a_peer(autojump_clock, monkeypatch):
+    async def pread(file, at, size):
+        if b"\xf3econd" in (data := await healthy(file, at, size)):
+            raise OSError(errno.EIO, "bad sector")
+        return data
+
+    healthy = _MemoryFile.pread
+    monkeypatch.setattr(_MemoryFile, "pread", pread)
+    async with open_cluster() as cluster:
+        leader = await cluster.ready()
+        await send_each(cluster, leader, bytes(9000), b"second", bytes(9000))
+        disk, path = leader.disks["broker-a"], segment_path(0)
+        disk.flip(path, disk.content(path).index(b"second"), 0x80)
+        await trio.sleep(SCRUB_FIRST_S + 10)
+        assert b"second" in disk.content(path)
+        assert leader.replica().store.log.fault is None
 
 
 @pytest.mark.parametrize("is_raft", [False, True])
@@ -120,6 +143,10 @@ async def test_a_returning_leader_resumes_and_brings_back_what_was_saved(autojum
         await trio.sleep(20)
         assert await saved_by(cluster, damaged) == [[b"late"]]
         await leader.start()
+        if not is_raft:  # the slave cannot know that the master has all that it had
+            await trio.sleep(5)
+            assert cluster.leader() is None
+            await damaged.replica().replicator.trust_log(accept_loss=True)
         await cluster.ready()
         await trio.sleep(10)
         assert await saved_by(cluster, damaged) == []
