@@ -124,6 +124,7 @@ async def test_ctrl_c_reports_the_last_line_up_to_which_all_are_stored(autojump_
 @pytest.mark.slow
 def test_standard_input_is_sent_as_it_comes_and_an_interrupt_ends_it(tmp_path: Path) -> None:
     with standalone(tmp_path) as namesrv:
+        trimq(tmp_path, "topic", "create", "-n", namesrv, "lines")  # the consumer may start before the sender
         command = [sys.executable, "-m", "trimq.cli", "send", "-n", namesrv, "lines"]
         with subprocess.Popen(
             command,

@@ -24,7 +24,7 @@ and 5.5.0 is tested against three nodes, with a leader killed halfway through.
 Without accounts, brokers [restrict](security.md#administration-without-accounts) the account commands, `updateTopic`
 with retention limits, `deleteTopic`, `deleteSubGroup`, `updateBrokerConfig`, `cleanExpiredCQ`, `cleanUnusedTopic` and
 `deleteExpiredCommitLog`. Name servers always restrict `updateKvConfig`, `deleteKvConfig`, `wipeWritePerm`,
-`addWritePerm`, `updateOrderConf` and `deleteTopic`.
+`addWritePerm`, `updateOrderConf` (except `-m get`) and `deleteTopic`.
 
 As in RocketMQ, `updateTopic -t TBW102` sets the permission and the largest queue count of the topics that sends create
 from then on. To turn off their creation, use `autoCreateTopicEnable`.
