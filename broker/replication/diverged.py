@@ -156,7 +156,7 @@ class DivergedMessages:
     async def _report_missing_end(self, peers: Sequence[str]) -> None:
         """Log an error if the damage has destroyed the last committed entries, and no peer has them."""
         floor = self._log.marks.values.floor
-        if floor.end <= self._log.last.end or await self._read(self._log.last.end):
+        if floor.end <= self._log.last.end or await self._read(self._log.last.end, skips_bad_pages=True):
             return
         if not any([await self._probe(floor, peer) for peer in peers]):
             log.error(
@@ -171,7 +171,7 @@ class DivergedMessages:
             lacking = bases[-1] + SEGMENT_BYTES_MAX
         while shared < lacking:
             middle = (shared + lacking) // 2
-            entry = await self._entry_at(middle)
+            entry = await self._entry_at(middle, skips_bad_pages=True)  # at worst, more is saved
             matches = entry is not None and await self._probe(entry, peer)
             if matches is None:
                 return None
@@ -182,15 +182,16 @@ class DivergedMessages:
     def _is_damaged(self) -> bool:
         return self._log.fault is not None and self._log.fault.damage is not None
 
-    async def _entry_at(self, position: int) -> StoredEntryId | None:
+    async def _entry_at(self, position: int, *, skips_bad_pages: bool = False) -> StoredEntryId | None:
         """Return the entry that contains a position. Past the part that recovery read, return the next intact one."""
         try:
             return self._log.entry_id(self._log.index_at(position))
         except LookupError:
-            return next((entry.id for entry in await self._read(position)), None)
+            return next((entry.id for entry in await self._read(position, skips_bad_pages=skips_bad_pages)), None)
 
-    async def _read(self, position: int) -> list[Entry]:
-        return await intact_entries(self._fs, self._log.lineage or self._log.marks.values.lineage, position)
+    async def _read(self, position: int, *, skips_bad_pages: bool = False) -> list[Entry]:
+        lineage = self._log.lineage or self._log.marks.values.lineage
+        return await intact_entries(self._fs, lineage, position, skips_bad_pages=skips_bad_pages)
 
     async def save_from(self, position: int) -> None:
         """Durably save the intact messages from a position on, unless recalled. Raises OSError or StoreError."""

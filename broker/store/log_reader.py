@@ -20,7 +20,6 @@ from broker.store.errors import EntryDamaged
 from broker.store.fs import FileSystem
 from broker.store.log_files import LogFiles
 from broker.store.recovery import Damage
-from broker.store.salvage import read_skipping_bad_pages
 from broker.store.segment import (
     HEADER_BLOCK_BYTES,
     Segment,
@@ -280,7 +279,7 @@ class CommitLogReader:
             end_index, size = span_of(segment, index, max_bytes)
             try:
                 file = await self._files.reader(segment.base_position)
-                data = await read_skipping_bad_pages(file, HEADER_BLOCK_BYTES + start, size)
+                data = await file.pread(HEADER_BLOCK_BYTES + start, size)
             except OSError:
                 if generation != self.generation or first != self.first_index:
                     continue  # the segment was removed during the read

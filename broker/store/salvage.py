@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -13,7 +15,7 @@ from broker.store.errors import EntryDamaged, TierError
 from broker.store.fs import File, FileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
 
-__all__ = ["intact_entries", "read_skipping_bad_pages", "segment_bases"]
+__all__ = ["intact_entries", "segment_bases"]
 
 CHUNK_BYTES: Final = 1 << 20
 PAGE_BYTES: Final = 4096
@@ -24,14 +26,18 @@ async def segment_bases(fs: FileSystem) -> list[int]:
     return sorted(base for name in await fs.listdir(LOG_DIR) if (base := segment_base(name)) is not None)
 
 
-async def intact_entries(fs: FileSystem, lineage: int, position: int) -> list[Entry]:
-    """Return the next batch of intact entries that start at or after a position, or [] at the end. Raises OSError."""
+async def intact_entries(fs: FileSystem, lineage: int, position: int, *, skips_bad_pages: bool = False) -> list[Entry]:
+    """Return the next batch of intact entries that start at or after a position, or [] at the end. Raises OSError.
+
+    A read error may pass, so what `skips_bad_pages` leaves out must not be taken for lost.
+    """
     bases = await segment_bases(fs)
     first = max((base for base in bases if base <= position), default=0)
     for base in (base for base in bases if base >= first):
         file = await fs.open(segment_path(base))
         try:
-            if entries := await _search(file, lineage, base, max(position - base, 0)):
+            read = partial(_read_good_pages, file) if skips_bad_pages else file.pread
+            if entries := await _search(read, lineage, base, max(position - base, 0)):
                 return entries
         finally:
             with trio.CancelScope(shield=True):  # only closes the file
@@ -39,11 +45,9 @@ async def intact_entries(fs: FileSystem, lineage: int, position: int) -> list[En
     return []
 
 
-async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entry]:
+async def _search(read: Callable[[int, int], Awaitable[bytes]], lineage: int, base: int, offset: int) -> list[Entry]:
     entries: list[Entry] = []
-    while not entries and (
-        data := await read_skipping_bad_pages(file, HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)
-    ):
+    while not entries and (data := await read(HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
         at = 0
         while 0 <= (start := data.find(MARKER, at)) < CHUNK_BYTES:
             at = start + 1
@@ -52,17 +56,14 @@ async def _search(file: File, lineage: int, base: int, offset: int) -> list[Entr
                 if (header.lineage, header.position) == (lineage, base + offset + start):
                     at = start + header.size
                     if (missing := start + header.data_size - len(data)) > 0:
-                        data += await read_skipping_bad_pages(file, HEADER_BLOCK_BYTES + offset + len(data), missing)
+                        data += await read(HEADER_BLOCK_BYTES + offset + len(data), missing)
                     entries.append(parse_entry(data, start))
         offset += max(at, CHUNK_BYTES)
     return entries
 
 
-async def read_skipping_bad_pages(file: File, at: int, size: int) -> bytes:
-    """Read a range, with zeros for unreadable pages, so that checksums report them as damage.
-
-    Raises OSError if the whole disk or the tier fails, which may pass.
-    """
+async def _read_good_pages(file: File, at: int, size: int) -> bytes:
+    """Read a range, with zeros for unreadable pages. Raises OSError if the whole disk or the tier fails."""
     try:
         return await file.pread(at, size)
     except OSError as error:

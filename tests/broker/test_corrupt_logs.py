@@ -10,7 +10,6 @@ import trio
 from broker.config import Strategy
 from broker.store.entry import MARKER
 from broker.store.fs_memory import _MemoryFile
-from broker.store.scrub import SCRUB_FIRST_S
 from broker.store.segment import segment_path
 from tests.broker.helpers.lost_tails import expire_log, saved_by
 from tests.broker.machines import in_sync, open_cluster, open_master_slave, until
@@ -108,22 +107,24 @@ async def test_a_log_that_was_truncated_before_the_fork_rejoins_an_idle_group(au
     assert "committed entries are missing here" in caplog.text
 
 
-async def test_an_unreadable_sector_is_repaired_from_a_peer(autojump_clock, monkeypatch):
+async def test_a_tail_is_kept_while_a_sector_of_it_is_unreadable(autojump_clock, monkeypatch):
     async def pread(file, at, size):
-        if b"\xf3econd" in (data := await healthy(file, at, size)):
+        if b"alone" in (data := await healthy(file, at, size)):
             raise OSError(errno.EIO, "bad sector")
         return data
 
     healthy = _MemoryFile.pread
-    monkeypatch.setattr(_MemoryFile, "pread", pread)
-    async with open_cluster() as cluster:
-        leader = await cluster.ready()
-        await send_each(cluster, leader, bytes(9000), b"second", bytes(9000))
-        disk, path = leader.disks["broker-a"], segment_path(0)
-        disk.flip(path, disk.content(path).index(b"second"), 0x80)
-        await trio.sleep(SCRUB_FIRST_S + 10)
-        assert b"second" in disk.content(path)
-        assert leader.replica().store.log.fault is None
+    async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
+        master, slave = cluster.nodes
+        cluster.world.network.partition(master.ip, [slave.ip])
+        await send_each(cluster, master, b"alone")
+        await slave.replica().replicator.promote(force=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(_MemoryFile, "pread", pread)
+            cluster.world.network.heal()
+            await trio.sleep(10)
+        await until(lambda: len(in_sync(cluster)) == 2, 60)
+        assert await saved_by(cluster, master) == [[b"alone"]]
 
 
 @pytest.mark.parametrize("is_raft", [False, True])

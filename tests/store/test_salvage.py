@@ -26,9 +26,9 @@ async def written(fs, sizes):
     return entries
 
 
-async def salvaged(fs):
+async def salvaged(fs, **options):
     found = []
-    while more := await intact_entries(fs, LINEAGE, found[-1].end if found else 0):
+    while more := await intact_entries(fs, LINEAGE, found[-1].end if found else 0, **options):
         found += more
     return [entry.index for entry in found]
 
@@ -43,7 +43,7 @@ async def test_only_corrupt_entries_are_left_out(seed):
     assert await salvaged(fs) == [entry.index for entry in entries if entry not in corrupt]
 
 
-async def test_a_bad_sector_is_skipped_but_a_failing_disk_is_not(monkeypatch):
+async def test_a_bad_sector_is_skipped_on_request_but_a_failing_disk_is_not(monkeypatch):
     async def pread(file, at, size):
         if at <= HEADER_BLOCK_BYTES + entries[1].position + 2 * PAGE_BYTES < at + size:
             raise OSError(errno.EIO, "bad sector")
@@ -52,7 +52,9 @@ async def test_a_bad_sector_is_skipped_but_a_failing_disk_is_not(monkeypatch):
     fs, healthy = memory(1), _MemoryFile.pread
     entries = await written(fs, [20_000])
     monkeypatch.setattr(_MemoryFile, "pread", pread)
-    assert await salvaged(fs) == [1, 3]
+    with pytest.raises(OSError, match="bad sector"):
+        await salvaged(fs)
+    assert await salvaged(fs, skips_bad_pages=True) == [1, 3]
     fs.fail("pread")
     with pytest.raises(OSError, match="Errno 5"):
-        await salvaged(fs)
+        await salvaged(fs, skips_bad_pages=True)
