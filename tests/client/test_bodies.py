@@ -118,3 +118,14 @@ def test_a_model_can_be_part_of_a_union():
         assert [*map(decode, (b"1", b'{"count": 2}', b'[{"count": 3}]'))] == [1, Line(count=2), [Line(count=3)]]
         with pytest.raises(ValueError, match="count"):
             decode(b"{}")
+
+
+def test_a_union_with_a_model_changes_no_value():
+    class Line(pydantic.BaseModel):
+        count: int = pydantic.Field(0, serialization_alias="n")
+
+    for make in decoder, lambda kind: Codec(kind).decode:
+        assert make(Line | int)(b'{"n": 5}') == Line(count=5)
+        for other in bytes, list[bytes], Plain, Struct:
+            with pytest.raises(BadRequest, match="beside pydantic's types"):
+                make(Line | other)

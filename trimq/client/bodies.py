@@ -13,7 +13,7 @@ from trimq.client.aliases import exchanges_keys, has_write_only_keys, with_reada
 from trimq.client.pydantic_types import has_nested_models, pydantic_decoder
 from trimq.errors import BadRequest
 
-__all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain"]
+__all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain", "with_aliases"]
 
 CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
@@ -90,7 +90,11 @@ def explain(error: BaseException) -> str:
 @lru_cache(maxsize=512)
 def decoder(kind: Any) -> Callable[[bytes], Any]:
     """Return a function that decodes JSON and validates it as `kind`, raising `ValueError` on a mismatch."""
-    validate = _validator(kind)
+    return with_aliases(kind, _validator(kind))
+
+
+def with_aliases(kind: Any, validate: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """Make a decoder read the keys that the models in `kind` write under other names."""
     if not has_write_only_keys(kind):
         return validate
 

@@ -2,22 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from importlib import import_module
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
+from uuid import UUID
 
 from trimq.errors import BadRequest
 
 __all__ = ["has_constraints", "has_nested_models", "pydantic_decoder", "type_adapter"]
+
+_CONTAINERS: Final = (Union, UnionType, list, tuple, set, frozenset, dict, Sequence, Mapping, Set)
+_SCALARS: Final = (NoneType, int, float, str, Decimal, UUID, date, time, timedelta, Enum)
 
 
 def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
     """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it cannot check all of it."""
     if has_constraints(kind, "msgspec"):
         raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
+    _check_parts(kind)
     return type_adapter(kind).validate_json  # type: ignore[no-any-return]
+
+
+def _check_parts(kind: Any) -> None:
+    """Raise `BadRequest` for a part that pydantic may not read as msgspec has written it, such as bytes in base64."""
+    origin = get_origin(kind)
+    if origin is Literal or hasattr(origin or kind, "__pydantic_validator__"):
+        return
+    if origin is Annotated or isinstance(kind, NewType):
+        _check_parts(kind.__supertype__ if isinstance(kind, NewType) else kind.__origin__)
+    elif (origin or kind) in _CONTAINERS:
+        for part in get_args(kind):
+            _check_parts(part)
+    elif kind not in (Any, None, ...) and not (isinstance(kind, type) and issubclass(kind, _SCALARS)):
+        raise BadRequest(
+            f"{getattr(kind, '__name__', kind)} cannot be decoded beside pydantic's types",
+            advice="use a pydantic model for it, or a separate argument or field",
+        )
 
 
 def type_adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optional

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from trimq.client.bodies import check_decodable, decoder, encode, explain
+from trimq.client.bodies import check_decodable, decoder, encode, explain, with_aliases
 from trimq.client.model import InvalidBody, Received, Retry
 from trimq.client.pydantic_types import has_constraints, has_nested_models, pydantic_decoder, type_adapter
 from trimq.errors import BadRequest
@@ -193,7 +193,7 @@ class Codec:
         self._constrain: Callable[[object], Any] = lambda value: value
         self._kind = kind
         if has_nested_models(kind):
-            self._decode = pydantic_decoder(kind)
+            self._decode = with_aliases(kind, pydantic_decoder(kind))
             return
         check_decodable(kind)
         self._decode = decoder(kind)
