@@ -28,7 +28,7 @@ from broker.metadata.timers import TimerCancel
 from broker.store.entry import Entry, EntryKind, StoredEntryId
 from broker.store.errors import StoreError
 from broker.store.key_index import TIMER_TOPIC
-from broker.store.salvage import intact_entries, segment_bases
+from broker.store.salvage import CHUNK_BYTES, NO_END, intact_entries, segment_bases
 from broker.store.segment import SEGMENT_BYTES_MAX
 from raft.codec import CodecError
 from raft.introduction import APP_0_3, APP_0_4
@@ -167,7 +167,7 @@ class DivergedMessages:
     async def _find_fork(self, peer: str) -> int | None:
         """Return the position from which the peer lacks this log's entries, or None if it does not respond."""
         shared, lacking = self._log.first_position, self._log.last.end
-        if self._is_damaged and (bases := await segment_bases(self._fs)):
+        if not self._log.knows_end and (bases := await segment_bases(self._fs)):
             lacking = bases[-1] + SEGMENT_BYTES_MAX
         while shared < lacking:
             middle = (shared + lacking) // 2
@@ -190,8 +190,17 @@ class DivergedMessages:
             return next((entry.id for entry in await self._read(position, skips_bad_pages=skips_bad_pages)), None)
 
     async def _read(self, position: int, *, skips_bad_pages: bool = False) -> list[Entry]:
-        lineage = self._log.lineage or self._log.marks.values.lineage
-        return await intact_entries(self._fs, lineage, position, skips_bad_pages=skips_bad_pages)
+        """Return the next intact entries from a position on. Those in memory count, even if their file is corrupt."""
+        own = self._log
+        lineage = own.lineage or own.marks.values.lineage
+        end = own.cached_from if own.knows_end else NO_END
+        if entries := await intact_entries(self._fs, lineage, position, end, skips_bad_pages=skips_bad_pages):
+            return entries
+        position = max(position, end, own.first_position)
+        if position >= own.last.end:
+            return []
+        await trio.lowlevel.checkpoint()
+        return await own.read(own.index_at(position), CHUNK_BYTES)
 
     async def save_from(self, position: int) -> None:
         """Durably save the intact messages from a position on, unless recalled. Raises OSError or StoreError."""

@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 OFFER_EVERY_S: Final = 5.0
 """Interval at which the offer is repeated to a peer that still needs an installation."""
 RETRY_S: Final = 1.0
+SAVE_RETRY_S: Final = 5.0
 _FROM_TARGET: Final = frozenset({INSTALL_CODES[1], INSTALL_CODES[3], INSTALL_CODES[5]})
 
 
@@ -210,8 +211,9 @@ class LogRepair:
         count until it has caught up with a leader that was elected without it.
         """
         damaged = self._storage.damage is not None
-        if damaged and not await self._save_lost(self._group.members.connected_ids):
-            raise ExportFailed("the messages that only this replica may have are not saved yet")
+        members = self._group.members
+        while damaged and not await self._save_lost(members.connected_ids):  # noqa: ASYNC110  (retries the disk)
+            await trio.sleep(SAVE_RETRY_S)  # giving up would copy all files again
         joins = not self._storage.formed
         await self._group.hold()
         own = self._storage.last
@@ -219,7 +221,7 @@ class LogRepair:
         if damaged or joins or (last.term, last.index) < (own.term, own.index):
             state = replace(state, suspect=True)
         if joins:  # the log may be from before a forced recovery, although this store is not
-            recoveries = [peer.recovered for peer in self._group.members.introductions.values()]
+            recoveries = [peer.recovered for peer in members.introductions.values()]
             state = replace(state, term=max([state.term, *recoveries]))
         if state != self._hard.state:
             await self._hard.save(state)

@@ -479,6 +479,11 @@ class CommitLog(CommitLogReader):
         self._set_fault(LogFault("damaged", detail, damage))
 
     @property
+    def knows_end(self) -> bool:
+        """False if recovery stopped at damage, so that the files may have entries after `last`."""
+        return self.result is not LogCondition.DAMAGED
+
+    @property
     def suspect(self) -> bool:
         """Whether an acknowledged tail may be missing. If so, the replica must not grant votes."""
         return self.marks.values.suspect

@@ -41,6 +41,9 @@ class RecentEntries:
     def get(self, index: int) -> Entry | None:
         return self._entries.get(index)
 
+    def oldest(self) -> Entry | None:
+        return self._entries.get(self._first)
+
     def run(self, index: int, max_bytes: int) -> list[Entry] | None:
         """Return entries from `index`, up to `max_bytes` but at least one, or None if the first is not cached."""
         entry = self._entries.get(index)

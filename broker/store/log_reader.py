@@ -173,6 +173,12 @@ class CommitLogReader:
         """Return one or more recent entries from `index`, or None if the first is not in memory."""
         return self._recent.run(index, max_bytes)
 
+    @property
+    def cached_from(self) -> int:
+        """The position from which `cached` has every entry."""
+        oldest = self._recent.oldest()
+        return self.last.end if oldest is None else oldest.position
+
     def cached_entry(self, index: int) -> Entry | None:
         """Return an entry if it is in memory, else None."""
         return self._recent.get(index) or self._cold.get(index)

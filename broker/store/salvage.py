@@ -15,10 +15,13 @@ from broker.store.errors import EntryDamaged, TierError
 from broker.store.fs import File, FileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
 
-__all__ = ["intact_entries", "segment_bases"]
+__all__ = ["CHUNK_BYTES", "NO_END", "intact_entries", "segment_bases"]
 
 CHUNK_BYTES: Final = 1 << 20
 PAGE_BYTES: Final = 4096
+NO_END: Final = 1 << 64
+
+_Read = Callable[[int, int], Awaitable[bytes]]
 
 
 async def segment_bases(fs: FileSystem) -> list[int]:
@@ -26,18 +29,22 @@ async def segment_bases(fs: FileSystem) -> list[int]:
     return sorted(base for name in await fs.listdir(LOG_DIR) if (base := segment_base(name)) is not None)
 
 
-async def intact_entries(fs: FileSystem, lineage: int, position: int, *, skips_bad_pages: bool = False) -> list[Entry]:
-    """Return the next batch of intact entries that start at or after a position, or [] at the end. Raises OSError.
+async def intact_entries(
+    fs: FileSystem, lineage: int, position: int, end: int = NO_END, *, skips_bad_pages: bool = False
+) -> list[Entry]:
+    """Return the next batch of intact entries between two positions, or [] if none is left. Raises OSError.
 
-    A read error may pass, so what `skips_bad_pages` leaves out must not be taken for lost.
+    Nothing is read from `end` on. A read error may pass, so what `skips_bad_pages` omits must not be taken for lost.
     """
+    if position >= end:
+        return []
     bases = await segment_bases(fs)
     first = max((base for base in bases if base <= position), default=0)
-    for base in (base for base in bases if base >= first):
+    for base in (base for base in bases if first <= base < end):
         file = await fs.open(segment_path(base))
         try:
             read = partial(_read_good_pages, file) if skips_bad_pages else file.pread
-            if entries := await _search(read, lineage, base, max(position - base, 0)):
+            if entries := await _search(read, lineage, base, max(position - base, 0), end - base):
                 return entries
         finally:
             with trio.CancelScope(shield=True):  # only closes the file
@@ -45,9 +52,12 @@ async def intact_entries(fs: FileSystem, lineage: int, position: int, *, skips_b
     return []
 
 
-async def _search(read: Callable[[int, int], Awaitable[bytes]], lineage: int, base: int, offset: int) -> list[Entry]:
+async def _search(read: _Read, lineage: int, base: int, offset: int, end: int) -> list[Entry]:
     entries: list[Entry] = []
-    while not entries and (data := await read(HEADER_BLOCK_BYTES + offset, CHUNK_BYTES + HEADER_BYTES)):
+    while not entries and offset < end:
+        data = await read(HEADER_BLOCK_BYTES + offset, min(CHUNK_BYTES + HEADER_BYTES, end - offset))
+        if not data:
+            break
         at = 0
         while 0 <= (start := data.find(MARKER, at)) < CHUNK_BYTES:
             at = start + 1

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+from contextlib import contextmanager, nullcontext
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -107,24 +109,85 @@ async def test_a_log_that_was_truncated_before_the_fork_rejoins_an_idle_group(au
     assert "committed entries are missing here" in caplog.text
 
 
-async def test_a_tail_is_kept_while_a_sector_of_it_is_unreadable(autojump_clock, monkeypatch):
-    async def pread(file, at, size):
-        if b"alone" in (data := await healthy(file, at, size)):
-            raise OSError(errno.EIO, "bad sector")
-        return data
+@contextmanager
+def bad_sector(disk, path, offset):
+    """Fail the reads that cover one byte of a file, until the file is replaced."""
 
-    healthy = _MemoryFile.pread
+    async def pread(file, at, size):
+        if file._inode is inode and at <= offset < at + size:
+            raise OSError(errno.EIO, "bad sector")
+        return await healthy(file, at, size)
+
+    healthy, inode = _MemoryFile.pread, disk._names[path]
+    with patch.object(_MemoryFile, "pread", pread):
+        yield
+
+
+@pytest.mark.parametrize("is_readable", [False, True])
+async def test_a_running_master_saves_from_memory_what_its_disk_has_lost(autojump_clock, is_readable):
+    alone = [b"alone 1", b"alone 2", b"alone 3"]
     async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
         master, slave = cluster.nodes
+        disk, path = master.disks["broker-a"], segment_path(0)
+        cluster.world.network.partition(master.ip, [slave.ip])
+        await send_each(cluster, master, *alone)
+        await slave.replica().replicator.promote(force=True)
+        at = disk.content(path).index(b"alone 2")
+        disk.flip(path, at)
+        with nullcontext() if is_readable else bad_sector(disk, path, at):
+            cluster.world.network.heal()
+            await trio.sleep(10)
+        await until(lambda: len(in_sync(cluster)) == 2, 60)
+        assert await saved_by(cluster, master) == [alone]
+
+
+async def test_a_tail_is_kept_while_a_sector_of_it_is_unreadable(autojump_clock):
+    async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
+        master, slave = cluster.nodes
+        disk, path = master.disks["broker-a"], segment_path(0)
         cluster.world.network.partition(master.ip, [slave.ip])
         await send_each(cluster, master, b"alone")
+        await master.stop()
+        await master.start()
+        await trio.sleep(2)
         await slave.replica().replicator.promote(force=True)
-        with monkeypatch.context() as patch:
-            patch.setattr(_MemoryFile, "pread", pread)
+        with bad_sector(disk, path, disk.content(path).index(b"alone")):
             cluster.world.network.heal()
             await trio.sleep(10)
         await until(lambda: len(in_sync(cluster)) == 2, 60)
         assert await saved_by(cluster, master) == [[b"alone"]]
+
+
+async def test_a_bad_sector_after_the_end_of_a_log_does_not_delay_its_replacement(autojump_clock):
+    async with open_cluster(reserved_s=30) as cluster:
+        leader = await cluster.ready()
+        lagging, other = cluster.followers()
+        await send_each(cluster, leader, b"early")
+        cluster.world.network.partition(lagging.ip, [leader.ip, other.ip])
+        await expire_log(cluster, leader)
+        with bad_sector(lagging.disks["broker-a"], segment_path(0), 500_000):
+            cluster.world.network.heal()
+            await trio.sleep(20)
+            assert lagging.replica().store.log.last == leader.replica().store.log.last
+
+
+async def test_a_log_is_copied_once_while_its_replacement_waits_for_a_save(autojump_clock, caplog):
+    async with open_cluster() as cluster:
+        leader = await cluster.ready()
+        damaged, _ = cluster.followers()
+        await send_each(cluster, leader, *[bytes(1 << 20)] * 16)
+        disk, log = damaged.disks["broker-a"], leader.replica().store.log
+        newest, size = divmod(log.last.end, log.segment_bytes)
+        await damaged.stop()
+        disk.remove(segment_path(log.segment_bytes))
+        with bad_sector(disk, segment_path(newest * log.segment_bytes), size + 200_000):
+            await damaged.start()
+            for _ in range(4):
+                await send_each(cluster, leader, b"more")
+            assert "the log is not replaced yet" in caplog.text
+        await trio.sleep(20)
+        assert damaged.replica().store.log.last == log.last
+    assert caplog.text.count("installing from a peer") == 1
 
 
 @pytest.mark.parametrize("is_raft", [False, True])
