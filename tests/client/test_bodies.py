@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Annotated, Generic, Literal, NewType, TypeVar
 
 import msgspec
 import pydantic
@@ -14,17 +16,34 @@ import pytest
 import trimq
 from trimq import Message, blocking
 from trimq.app import HandlerOptions
-from trimq.client.bodies import check_decodable, decoder
+from trimq.client.bodies import check_decodable, decoder, encode_value
 from trimq.client.model import MessageFields
 from trimq.client.options import ConnectOptions, PopOptions, ProducerOptions, PushOptions, SendingOptions
 from trimq.errors import BadRequest
 from trimq.tasks.arguments import Codec
+
+T = TypeVar("T")
 
 
 @dataclass
 class Plain:
     item: str
     at: datetime
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class Blob:
+    parts: list[bytes]
+
+
+@dataclass
+class Limited:
+    count: Annotated[int, msgspec.Meta(gt=0)]
 
 
 class Struct(msgspec.Struct):
@@ -126,6 +145,20 @@ def test_a_union_with_a_model_changes_no_value():
 
     for make in decoder, lambda kind: Codec(kind).decode:
         assert make(Line | int)(b'{"n": 5}') == Line(count=5)
-        for other in bytes, list[bytes], Plain, Struct:
+        for other in bytes, list[bytes], Page[bytes], Blob, Limited, NewType("Key", bytes), Struct:
             with pytest.raises(BadRequest, match="beside pydantic's types"):
                 make(Line | other)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Page[Model | int], Page([Model(orderId=1), 2])),
+        (Model | Plain, Plain("lamp", datetime(2030, 1, 1, tzinfo=UTC))),
+        (MutableMapping[str, Model | int], {"first": Model(orderId=1)}),
+        (Model | pydantic.AwareDatetime, datetime(2030, 1, 1, tzinfo=UTC)),
+        (Model | Literal["none"], "none"),
+    ],
+)
+def test_other_types_are_read_beside_a_model(kind, value):
+    assert decoder(kind)(encode_value(value)) == Codec(kind).decode(encode_value(value)) == value

@@ -358,6 +358,7 @@ class Producer:
         """Send a message without waiting for a response. It is not retried, and may be lost.
 
         Raises:
+            BadRequest: if the message or its topic's name is invalid.
             NoRoute, Disconnected: if no broker can be reached.
         """
         self._in_flight.check_open()
