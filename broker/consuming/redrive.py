@@ -16,6 +16,7 @@ from broker.metadata.row_kinds import REDRIVEN
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.resolver import Queues
+from trimq.message.imports import REDRIVE_MARKS_MAX
 from trimq.message.names import DLQ_PREFIX
 from trimq.wire.body.base import I64, decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -23,8 +24,8 @@ from trimq.wire.headers.offset import QueryOffsetHeader
 
 __all__ = ["MARKS_MAX", "RedriveMarks"]
 
-MARKS_MAX: Final = 10_000
-"""The maximum number of marks in one queue."""
+MARKS_MAX: Final = REDRIVE_MARKS_MAX + 1024
+"""The maximum number of marks in one queue. It has room for letters that were already sent when the limit was hit."""
 
 
 class RedriveMarks(Component):
@@ -60,7 +61,7 @@ class RedriveMarks(Component):
         if len(marks) > MARKS_MAX:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"at most {MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
+                f"at most {REDRIVE_MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
             )
         if added:
             await self._admission.apply([REDRIVEN.put((gid, queue.key), marks)])

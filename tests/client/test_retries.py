@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ import trimq
 from tests.client.helpers.retries import CONSUMERS, QUIET, consume, one_node
 from trimq import Exponential, RetryPolicy, Start
 from trimq.client.admin import TrackKind
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, BrokerError
 from trimq.message.retry import REASON_MAX
 from trimq.sim import SimSettings, simulate
 from trimq.sim.cluster import CLIENT_IP
@@ -145,6 +146,27 @@ async def test_a_letter_that_is_redriven_alone_is_marked(sim):
         async with mq.admin.dead_letters("g") as letters:
             assert [done.letter.body async for done in letters.redrive()] == [b"0", b"2"]
         assert await letters_of(mq, again=False) == []
+
+
+@pytest.mark.parametrize("first_fails", [False, True])
+@one_node
+async def test_a_redrive_sends_no_letter_that_it_cannot_mark(sim, first_fails):
+    def edit(letter):
+        return letter.edited(tag="x" * 40_000) if first_fails and letter.body == b"0" else letter
+
+    bodies = [b"%d" % number for number in range(10)]
+    async with sim.client() as mq:
+        await one_queue(mq, *bodies)
+        async with consume(mq, "ordered pop") as consumer:
+            await take(consumer, 10, trimq.DeadLetter())
+        chosen = None if first_fails else (await letters_of(mq))[1:]
+        with patch("broker.consuming.redrive.MARKS_MAX", 4), patch("trimq.admin.dead_letters.REDRIVE_MARKS_MAX", 4):
+            async with mq.admin.dead_letters("g") as letters:
+                with pytest.raises(BrokerError, match="can be redriven individually"):
+                    [done async for done in letters.redrive(chosen, edit=edit, mark=True)]
+                assert all([done.ok async for done in letters.redrive()])
+        async with consume(mq, "pop") as consumer:
+            assert sorted(body for body, _, _ in await take(consumer, 20)) == bodies
 
 
 @one_node

@@ -16,6 +16,7 @@ from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, TRANSIT_TOPIC, is
 
 __all__ = [
     "COPY_GROUP",
+    "REDRIVE_MARKS_MAX",
     "REDRIVE_PREFIX",
     "first_stored_ms",
     "is_import",
@@ -28,6 +29,8 @@ COPY_GROUP: Final = "TRIMQ_COPY"
 """The producer group of restore and mirror."""
 REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
 """The producer group that redrives a consumer group's dead letters is this prefix plus the group's name."""
+REDRIVE_MARKS_MAX: Final = 10_000
+"""The number of dead letters in one queue that a redrive may mark individually."""
 
 _EXPIRES: Final = properties.EXPIRES.encode()
 _EXCEPT_ORIGIN: Final = tuple(name for name in properties.BROKER_OWNED if name not in properties.ORIGIN)
