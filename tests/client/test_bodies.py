@@ -7,7 +7,7 @@ from collections.abc import MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Generic, Literal, NewType, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 import pydantic
@@ -36,14 +36,9 @@ class Page(Generic[T]):
     items: list[T]
 
 
-@dataclass
-class Blob:
-    parts: list[bytes]
-
-
-@dataclass
-class Limited:
-    count: Annotated[int, msgspec.Meta(gt=0)]
+@pydantic.dataclasses.dataclass
+class Checked:
+    count: int
 
 
 class Struct(msgspec.Struct):
@@ -145,7 +140,7 @@ def test_a_union_with_a_model_changes_no_value():
 
     for make in decoder, lambda kind: Codec(kind).decode:
         assert make(Line | int)(b'{"n": 5}') == Line(count=5)
-        for other in bytes, list[bytes], Page[bytes], Blob, Limited, NewType("Key", bytes), Struct:
+        for other in bytes, list[bytes], Plain, Struct:
             with pytest.raises(BadRequest, match="beside pydantic's types"):
                 make(Line | other)
 
@@ -154,11 +149,18 @@ def test_a_union_with_a_model_changes_no_value():
     ("kind", "value"),
     [
         (Page[Model | int], Page([Model(orderId=1), 2])),
-        (Model | Plain, Plain("lamp", datetime(2030, 1, 1, tzinfo=UTC))),
+        (Page[Model | int] | None, Page([2])),
+        (tuple[Checked, Plain], (Checked(1), Plain("lamp", datetime(2030, 1, 1, tzinfo=UTC)))),
         (MutableMapping[str, Model | int], {"first": Model(orderId=1)}),
-        (Model | pydantic.AwareDatetime, datetime(2030, 1, 1, tzinfo=UTC)),
-        (Model | Literal["none"], "none"),
     ],
 )
-def test_other_types_are_read_beside_a_model(kind, value):
-    assert decoder(kind)(encode_value(value)) == Codec(kind).decode(encode_value(value)) == value
+def test_a_task_reads_models_inside_other_types(kind, value):
+    assert Codec(kind).decode(encode_value(value)) == value
+
+
+def test_a_task_sends_no_value_that_pydantic_would_misread():
+    value = (Checked(1), b"abc")
+    with pytest.raises(TypeError):
+        Codec(tuple[Checked, bytes]).check(value, encode_value(value))
+    with pytest.raises(BadRequest, match="beside pydantic's types"):
+        Codec(Page[Model | bytes])

@@ -2,46 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from importlib import import_module
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
-
-import msgspec
+from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
+from uuid import UUID
 
 from trimq.errors import BadRequest
 
 __all__ = ["has_constraints", "has_nested_models", "pydantic_decoder", "type_adapter"]
 
-_ADVICE: Final = "use a pydantic model for it, or a separate argument or field"
+_CONTAINERS: Final = (Union, UnionType, list, tuple, set, frozenset, dict, Sequence, Mapping, Set)
+_SCALARS: Final = (NoneType, int, float, str, Decimal, UUID, date, time, timedelta, Enum)
 
 
-def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
-    """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it would misread what msgspec writes."""
-    for part in _parts_outside_models(kind):
-        if isinstance(part, msgspec.Meta):
-            raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
-        if isinstance(part, type) and issubclass(part, bytes | bytearray | memoryview | msgspec.Struct):
-            raise BadRequest(f"{part.__name__} cannot be decoded beside pydantic's types", advice=_ADVICE)
+def pydantic_decoder(kind: Any, *, sender_checks: bool = False) -> Callable[[bytes], Any]:
+    """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it cannot check all of it.
+
+    `sender_checks` says that the sender has read each value back with this decoder. Then only a union can be misread,
+    because its earlier values may have been sent as one of its members.
+    """
+    if has_constraints(kind, "msgspec"):
+        raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
+    for part in _unions_with_models(kind) if sender_checks else [kind]:
+        _check_parts(part)
     return type_adapter(kind).validate_json  # type: ignore[no-any-return]
 
 
-def _parts_outside_models(kind: Any) -> Iterator[Any]:
-    """Yield a type and all that it is made of, except the fields of pydantic's models and dataclasses."""
-    pending, seen = [kind], []
-    while pending:
-        part = pending.pop()
-        if part in seen or hasattr(part, "__pydantic_validator__"):
-            continue
-        seen.append(part)
-        yield part
-        pending += [get_origin(part), *get_args(part)]
-        pending += [getattr(part, name, None) for name in ("__supertype__", "__value__")]  # a NewType, an alias
-        if isinstance(part, type) and (is_dataclass(part) or issubclass(part, dict | tuple)):
-            with suppress(NameError):  # pydantic reports it
-                pending += get_type_hints(part, include_extras=True).values()
+def _unions_with_models(kind: Any) -> list[Any]:
+    members = [each for each in get_args(kind) if each is not NoneType]
+    if get_origin(kind) in (Union, UnionType) and len(members) > 1 and has_nested_models(kind):
+        return [kind]
+    return [union for each in members for union in _unions_with_models(each)]
+
+
+def _check_parts(kind: Any) -> None:
+    """Raise `BadRequest` for a part that pydantic may not read as msgspec has written it, such as bytes in base64."""
+    origin = get_origin(kind)
+    if origin is Literal or hasattr(origin or kind, "__pydantic_validator__"):
+        return
+    if origin is Annotated or isinstance(kind, NewType):
+        _check_parts(kind.__supertype__ if isinstance(kind, NewType) else kind.__origin__)
+    elif (origin or kind) in _CONTAINERS:
+        for part in get_args(kind):
+            _check_parts(part)
+    elif kind not in (Any, None, ...) and not (isinstance(kind, type) and issubclass(kind, _SCALARS)):
+        raise BadRequest(
+            f"{getattr(kind, '__name__', kind)} cannot be decoded beside pydantic's types",
+            advice="use a pydantic model for it, or a separate argument or field",
+        )
 
 
 def type_adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optional
