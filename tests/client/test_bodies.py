@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Generic, TypeVar
 
 import msgspec
 import pydantic
@@ -16,29 +14,17 @@ import pytest
 import trimq
 from trimq import Message, blocking
 from trimq.app import HandlerOptions
-from trimq.client.bodies import check_decodable, decoder, encode_value
+from trimq.client.bodies import check_decodable, decoder
 from trimq.client.model import MessageFields
 from trimq.client.options import ConnectOptions, PopOptions, ProducerOptions, PushOptions, SendingOptions
 from trimq.errors import BadRequest
 from trimq.tasks.arguments import Codec
-
-T = TypeVar("T")
 
 
 @dataclass
 class Plain:
     item: str
     at: datetime
-
-
-@dataclass
-class Page(Generic[T]):
-    items: list[T]
-
-
-@pydantic.dataclasses.dataclass
-class Checked:
-    count: int
 
 
 class Struct(msgspec.Struct):
@@ -143,24 +129,3 @@ def test_a_union_with_a_model_changes_no_value():
         for other in bytes, list[bytes], Plain, Struct:
             with pytest.raises(BadRequest, match="beside pydantic's types"):
                 make(Line | other)
-
-
-@pytest.mark.parametrize(
-    ("kind", "value"),
-    [
-        (Page[Model | int], Page([Model(orderId=1), 2])),
-        (Page[Model | int] | None, Page([2])),
-        (tuple[Checked, Plain], (Checked(1), Plain("lamp", datetime(2030, 1, 1, tzinfo=UTC)))),
-        (MutableMapping[str, Model | int], {"first": Model(orderId=1)}),
-    ],
-)
-def test_a_task_reads_models_inside_other_types(kind, value):
-    assert Codec(kind).decode(encode_value(value)) == value
-
-
-def test_a_task_sends_no_value_that_pydantic_would_misread():
-    value = (Checked(1), b"abc")
-    with pytest.raises(TypeError):
-        Codec(tuple[Checked, bytes]).check(value, encode_value(value))
-    with pytest.raises(BadRequest, match="beside pydantic's types"):
-        Codec(Page[Model | bytes])

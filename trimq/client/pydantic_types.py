@@ -20,24 +20,12 @@ _CONTAINERS: Final = (Union, UnionType, list, tuple, set, frozenset, dict, Seque
 _SCALARS: Final = (NoneType, int, float, str, Decimal, UUID, date, time, timedelta, Enum)
 
 
-def pydantic_decoder(kind: Any, *, sender_checks: bool = False) -> Callable[[bytes], Any]:
-    """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it cannot check all of it.
-
-    `sender_checks` says that the sender has read each value back with this decoder. Then only a union can be misread,
-    because its earlier values may have been sent as one of its members.
-    """
+def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
+    """Return pydantic's JSON decoder for a type. Raises `BadRequest` if it cannot check all of it."""
     if has_constraints(kind, "msgspec"):
         raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
-    for part in _unions_with_models(kind) if sender_checks else [kind]:
-        _check_parts(part)
+    _check_parts(kind)
     return type_adapter(kind).validate_json  # type: ignore[no-any-return]
-
-
-def _unions_with_models(kind: Any) -> list[Any]:
-    members = [each for each in get_args(kind) if each is not NoneType]
-    if get_origin(kind) in (Union, UnionType) and len(members) > 1 and has_nested_models(kind):
-        return [kind]
-    return [union for each in members for union in _unions_with_models(each)]
 
 
 def _check_parts(kind: Any) -> None:
