@@ -43,13 +43,35 @@ async def intact_entries(
     for base in (base for base in bases if first <= base < end):
         file = await fs.open(segment_path(base))
         try:
-            read = partial(_read_good_pages, file) if skips_bad_pages else file.pread
-            if entries := await _search(read, lineage, base, max(position - base, 0), end - base):
+            if entries := await _search_file(file, lineage, base, max(position - base, 0), end - base, skips_bad_pages):
                 return entries
         finally:
             with trio.CancelScope(shield=True):  # only closes the file
                 await file.aclose()
     return []
+
+
+async def _search_file(file: File, lineage: int, base: int, offset: int, end: int, skips: bool) -> list[Entry]:
+    try:
+        return await _search(file.pread, lineage, base, offset, end)
+    except OSError:
+        found = await _search(partial(_read_good_pages, file), lineage, base, offset, end)
+        if skips:
+            return found
+        if adjacent := _adjacent(found, base + offset):
+            return adjacent
+        if found or any(await file.pread(HEADER_BLOCK_BYTES + offset, HEADER_BYTES)):
+            raise
+        return []  # no entry was written here or later, so the bad page is unused
+
+
+def _adjacent(entries: list[Entry], position: int) -> list[Entry]:
+    """Return the first entries, as far as they follow a position without a gap."""
+    for count, entry in enumerate(entries):
+        if entry.position != position:
+            return entries[:count]
+        position = entry.end
+    return entries
 
 
 async def _search(read: _Read, lineage: int, base: int, offset: int, end: int) -> list[Entry]:

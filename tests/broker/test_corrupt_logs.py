@@ -171,20 +171,23 @@ async def test_a_bad_sector_after_the_end_of_a_log_does_not_delay_its_replacemen
             assert lagging.replica().store.log.last == leader.replica().store.log.last
 
 
-async def test_a_log_is_copied_once_while_its_replacement_waits_for_a_save(autojump_clock, caplog):
+@pytest.mark.parametrize("is_used", [False, True])
+async def test_a_damaged_log_is_replaced_once_its_entries_are_readable(autojump_clock, caplog, is_used):
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         damaged, _ = cluster.followers()
-        await send_each(cluster, leader, *[bytes(1 << 20)] * 16)
+        await send_each(cluster, leader, *[bytes(1 << 20)] * 16, b"newest")
         disk, log = damaged.disks["broker-a"], leader.replica().store.log
-        newest, size = divmod(log.last.end, log.segment_bytes)
+        path = segment_path(log.last.end - log.last.end % log.segment_bytes)
+        at = disk.content(path).index(b"newest")
         await damaged.stop()
         disk.remove(segment_path(log.segment_bytes))
-        with bad_sector(disk, segment_path(newest * log.segment_bytes), size + 200_000):
+        with bad_sector(disk, path, at if is_used else at + 200_000):
             await damaged.start()
             for _ in range(4):
                 await send_each(cluster, leader, b"more")
-            assert "the log is not replaced yet" in caplog.text
+            assert ("the log is not replaced yet" in caplog.text) is is_used
+            assert (damaged.replica().store.log.last != log.last) is is_used
         await trio.sleep(20)
         assert damaged.replica().store.log.last == log.last
     assert caplog.text.count("installing from a peer") == 1

@@ -58,3 +58,15 @@ async def test_a_bad_sector_is_skipped_on_request_but_a_failing_disk_is_not(monk
     fs.fail("pread")
     with pytest.raises(OSError, match="Errno 5"):
         await salvaged(fs, skips_bad_pages=True)
+
+
+async def test_a_bad_sector_after_the_last_entry_hides_nothing(monkeypatch):
+    async def pread(file, at, size):
+        if at <= HEADER_BLOCK_BYTES + entries[-1].end + 2 * PAGE_BYTES < at + size:
+            raise OSError(errno.EIO, "bad sector")
+        return await healthy(file, at, size)
+
+    fs, healthy = memory(1), _MemoryFile.pread
+    entries = await written(fs, [20_000])
+    monkeypatch.setattr(_MemoryFile, "pread", pread)
+    assert await salvaged(fs) == [1, 2, 3]
