@@ -16,7 +16,7 @@ from broker.metadata.row_kinds import REDRIVEN
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.resolver import Queues
-from trimq.message.imports import REDRIVE_MARKS_MAX
+from trimq.message.imports import REDRIVE_MARKS_MAX, REDRIVE_MARKS_SPARE
 from trimq.message.names import DLQ_PREFIX
 from trimq.wire.body.base import I64, decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -24,8 +24,8 @@ from trimq.wire.headers.offset import QueryOffsetHeader
 
 __all__ = ["MARKS_MAX", "RedriveMarks"]
 
-MARKS_MAX: Final = REDRIVE_MARKS_MAX + 1024
-"""The maximum number of marks in one queue. It has room for letters that were already sent when the limit was hit."""
+MARKS_MAX: Final = REDRIVE_MARKS_MAX + REDRIVE_MARKS_SPARE
+"""The maximum number of marks in one queue."""
 
 
 class RedriveMarks(Component):

@@ -159,11 +159,12 @@ async def test_a_redrive_sends_no_letter_that_it_cannot_mark(sim, first_fails):
         await one_queue(mq, *bodies)
         async with consume(mq, "ordered pop") as consumer:
             await take(consumer, 10, trimq.DeadLetter())
-        chosen = None if first_fails else (await letters_of(mq))[1:]
-        with patch("broker.consuming.redrive.MARKS_MAX", 4), patch("trimq.admin.dead_letters.REDRIVE_MARKS_MAX", 4):
+        first, *others = await letters_of(mq)
+        with patch("broker.consuming.redrive.MARKS_MAX", 8), patch("trimq.admin.dead_letters.REDRIVE_MARKS_MAX", 7):
             async with mq.admin.dead_letters("g") as letters:
                 with pytest.raises(BrokerError, match="can be redriven individually"):
-                    [done async for done in letters.redrive(chosen, edit=edit, mark=True)]
+                    [done async for done in letters.redrive(None if first_fails else others, edit=edit, mark=True)]
+                assert [done.ok async for done in letters.redrive([first], mark=True)] == [True]
                 assert all([done.ok async for done in letters.redrive()])
         async with consume(mq, "pop") as consumer:
             assert sorted(body for body, _, _ in await take(consumer, 20)) == bodies

@@ -51,7 +51,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, SendUnknown, TrimqError
 from trimq.logs import library_log
-from trimq.message.imports import REDRIVE_MARKS_MAX, redrive_group
+from trimq.message.imports import REDRIVE_MARKS_MAX, REDRIVE_MARKS_SPARE, redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
 from trimq.message.properties import (
     BROKER_OWNED,
@@ -514,9 +514,11 @@ class DeadLetters:
         ):
             await self._create_redrive_group(name)
         if everything:
-            await self._require_room([it for it, _ in letters if it.queue in failed], "first resolve those that failed")
+            after_failure = [it for it, _ in letters if it.queue in failed]
+            await self._require_room(after_failure, 0, "first redrive those that failed, one at a time")
         elif mark:
-            await self._require_room([it for it, _ in letters if not it.redriven], "redrive all of them instead")
+            spare = REDRIVE_MARKS_SPARE if len(letters) == 1 else 0
+            await self._require_room([it for it, _ in letters if not it.redriven], spare, "redrive all of them instead")
         prepared = [await self._outgoing(*each, retry_queues) for each in letters]
         sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, TrimqError)))
         receipts = [
@@ -543,12 +545,12 @@ class DeadLetters:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
 
-    async def _require_room(self, letters: Sequence[DeadLetterMessage], advice: str) -> None:
+    async def _require_room(self, letters: Sequence[DeadLetterMessage], spare: int, advice: str) -> None:
         """Refuse letters that could not be marked, because the next redrive would send them again."""
         for queue in dict.fromkeys(letter.queue for letter in letters):
             marks = await redrive_marks(self._session, self.group, queue)
             added = {letter.offset for letter in letters if letter.queue == queue}
-            if marks is not None and len(marks | added) > REDRIVE_MARKS_MAX:
+            if marks is not None and len(marks | added) > REDRIVE_MARKS_MAX + spare:
                 problem = f"at most {REDRIVE_MARKS_MAX} dead letters can be redriven individually"
                 raise BrokerError(ResponseCode.INVALID_PARAMETER, f"{problem}: {advice}")
 

@@ -17,6 +17,7 @@ from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, TRANSIT_TOPIC, is
 __all__ = [
     "COPY_GROUP",
     "REDRIVE_MARKS_MAX",
+    "REDRIVE_MARKS_SPARE",
     "REDRIVE_PREFIX",
     "first_stored_ms",
     "is_import",
@@ -31,6 +32,8 @@ REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
 """The producer group that redrives a consumer group's dead letters is this prefix plus the group's name."""
 REDRIVE_MARKS_MAX: Final = 10_000
 """The number of dead letters in one queue that a redrive may mark individually."""
+REDRIVE_MARKS_SPARE: Final = 1024
+"""Further marks, for a batch in which a letter fails, and for then redriving that letter alone."""
 
 _EXPIRES: Final = properties.EXPIRES.encode()
 _EXCEPT_ORIGIN: Final = tuple(name for name in properties.BROKER_OWNED if name not in properties.ORIGIN)
