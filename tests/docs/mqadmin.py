@@ -21,13 +21,14 @@ HEAD = """\
 RocketMQ's admin tool works with a trimq cluster: `mqadmin COMMAND -n NAMESRV`. Every command of versions 4.9.8, 5.3.3
 and 5.5.0 is tested against three nodes, with a leader killed halfway through.
 
-Without accounts, brokers [restrict](security.md#administration-without-accounts) the account commands, `updateTopic`
-with retention limits, `deleteTopic`, `deleteSubGroup`, `updateBrokerConfig`, `cleanExpiredCQ`, `cleanUnusedTopic` and
-`deleteExpiredCommitLog`. Name servers always restrict `updateKvConfig`, `deleteKvConfig`, `wipeWritePerm`,
-`addWritePerm`, `updateOrderConf` (except `-m get`) and `deleteTopic`.
+Without accounts, brokers [restrict](security.md#administration-without-accounts) the account commands, `deleteTopic`,
+`deleteSubGroup`, `updateBrokerConfig`, `cleanExpiredCQ`, `cleanUnusedTopic`, `deleteExpiredCommitLog`, and
+`updateTopic` or `updateTopicList` with attributes that let messages be deleted, such as retention limits. Name servers
+always restrict `updateKvConfig`, `deleteKvConfig`, `wipeWritePerm`, `addWritePerm`, `updateOrderConf` (except
+`-m get`), `updateTopic -o true` and `deleteTopic`.
 
-As in RocketMQ, `updateTopic -t TBW102` sets the permission and the largest queue count of the topics that sends create
-from then on. To turn off their creation, use `autoCreateTopicEnable`.
+`updateTopic -t TBW102`, which RocketMQ refuses by default, sets the permission and the largest queue count of the
+topics that sends create from then on. To turn off their creation, use `autoCreateTopicEnable`.
 """
 
 MODULES = ("client4", "client5", "client55")

@@ -415,6 +415,7 @@ class Producer:
         """Send a message without waiting for a response. It is not retried, and may be lost.
 
         Raises:
+            BadRequest: if the message or its topic's name is invalid.
             NoRoute, Disconnected: if no broker can be reached.
         """
         self._portal.call(partial(self._inner.send_oneway, message, queue=queue), timeout)
