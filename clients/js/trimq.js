@@ -787,7 +787,7 @@ export function averagely(queues, members, index) {
 export function javaHash(string) {
   let hash = 0;
   for (let at = 0; at < string.length; at++) hash = (31 * hash + string.charCodeAt(at)) | 0;
-  return hash === -0x80000000 ? 0 : hash;
+  return hash;
 }
 
 function randomHex(bytes) {
