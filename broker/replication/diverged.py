@@ -196,11 +196,9 @@ class DivergedMessages:
         end = own.cached_from if own.knows_end else NO_END
         if entries := await intact_entries(self._fs, lineage, position, end, skips_bad_pages=skips_bad_pages):
             return entries
-        position = max(position, end, own.first_position)
-        if position >= own.last.end:
-            return []
         await trio.lowlevel.checkpoint()
-        return await own.read(own.index_at(position), CHUNK_BYTES)
+        position = max(position, end, own.first_position)
+        return await own.read(own.index_at(position), CHUNK_BYTES) if position < own.last.end else []
 
     async def save_from(self, position: int) -> None:
         """Durably save the intact messages from a position on, unless recalled. Raises OSError or StoreError."""

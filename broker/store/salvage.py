@@ -60,9 +60,18 @@ async def _search_file(file: File, lineage: int, base: int, offset: int, end: in
             return found
         if adjacent := _adjacent(found, base + offset):
             return adjacent
-        if found or any(await file.pread(HEADER_BLOCK_BYTES + offset, HEADER_BYTES)):
+        if not await _is_unused(file, HEADER_BLOCK_BYTES + offset):
             raise
-        return []  # no entry was written here or later, so the bad page is unused
+        return []
+
+
+async def _is_unused(file: File, at: int) -> bool:
+    """Return whether a file has zeros in place of a header, and in every later page that can be read."""
+    data = await file.pread(at, HEADER_BYTES)
+    while data and data.count(0) == len(data):
+        at += len(data)
+        data = await _read_good_pages(file, at, CHUNK_BYTES)
+    return not data
 
 
 def _adjacent(entries: list[Entry], position: int) -> list[Entry]:

@@ -33,6 +33,16 @@ async def salvaged(fs, **options):
     return [entry.index for entry in found]
 
 
+def fail_reads(monkeypatch, position):
+    async def pread(file, at, size):
+        if at <= HEADER_BLOCK_BYTES + position < at + size:
+            raise OSError(errno.EIO, "bad sector")
+        return await healthy(file, at, size)
+
+    healthy = _MemoryFile.pread
+    monkeypatch.setattr(_MemoryFile, "pread", pread)
+
+
 @pytest.mark.parametrize("seed", range(4))
 async def test_only_corrupt_entries_are_left_out(seed):
     rng, fs = random.Random(seed), memory(1)
@@ -44,14 +54,9 @@ async def test_only_corrupt_entries_are_left_out(seed):
 
 
 async def test_a_bad_sector_is_skipped_on_request_but_a_failing_disk_is_not(monkeypatch):
-    async def pread(file, at, size):
-        if at <= HEADER_BLOCK_BYTES + entries[1].position + 2 * PAGE_BYTES < at + size:
-            raise OSError(errno.EIO, "bad sector")
-        return await healthy(file, at, size)
-
-    fs, healthy = memory(1), _MemoryFile.pread
+    fs = memory(1)
     entries = await written(fs, [20_000])
-    monkeypatch.setattr(_MemoryFile, "pread", pread)
+    fail_reads(monkeypatch, entries[1].position + 2 * PAGE_BYTES)
     with pytest.raises(OSError, match="bad sector"):
         await salvaged(fs)
     assert await salvaged(fs, skips_bad_pages=True) == [1, 3]
@@ -61,12 +66,17 @@ async def test_a_bad_sector_is_skipped_on_request_but_a_failing_disk_is_not(monk
 
 
 async def test_a_bad_sector_after_the_last_entry_hides_nothing(monkeypatch):
-    async def pread(file, at, size):
-        if at <= HEADER_BLOCK_BYTES + entries[-1].end + 2 * PAGE_BYTES < at + size:
-            raise OSError(errno.EIO, "bad sector")
-        return await healthy(file, at, size)
-
-    fs, healthy = memory(1), _MemoryFile.pread
+    fs = memory(1)
     entries = await written(fs, [20_000])
-    monkeypatch.setattr(_MemoryFile, "pread", pread)
+    fail_reads(monkeypatch, entries[-1].end + 2 * PAGE_BYTES)
     assert await salvaged(fs) == [1, 2, 3]
+
+
+async def test_a_zeroed_header_before_a_bad_sector_is_not_taken_for_the_end(monkeypatch):
+    fs = memory(1)
+    entries = await written(fs, [20_000])
+    content, lost = fs.content(segment_path(0)), HEADER_BLOCK_BYTES + entries[1].position
+    fs.replace(segment_path(0), content[:lost] + bytes(512) + content[lost + 512 :])
+    fail_reads(monkeypatch, entries[2].position + 2 * PAGE_BYTES)
+    with pytest.raises(OSError, match="bad sector"):
+        await salvaged(fs)
