@@ -46,6 +46,7 @@ async def with_added(configs: Sequence[BrokerConfig], env: Env) -> list[BrokerCo
 async def open_stopped(config: BrokerConfig, env: Env) -> AsyncIterator[Survivor]:
     """Open a stopped replica's store. Raises `StartError` with a one-line reason."""
     storing = replace(store_config(config, env.boot_id), tier=tier_config(config, env))
+    why = ""
     try:
         async with (
             env.open_fs(config.store_dir) as fs,
@@ -53,7 +54,9 @@ async def open_stopped(config: BrokerConfig, env: Env) -> AsyncIterator[Survivor
         ):
             yield survivor
     except* (OSError, StoreError) as errors:
-        raise StartError(explain(first_cause(errors), config)) from None
+        why = explain(first_cause(errors), config)
+    if why:  # not inside `except*`, where early releases of Python 3.11 would wrap it in a group
+        raise StartError(why)
 
 
 async def listening(survivor: Survivor, env: Env) -> list[str]:

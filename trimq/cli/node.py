@@ -79,9 +79,12 @@ async def _with_name_server(env: Env) -> AsyncIterator[Env]:
     shared = max(1, connection_limit(most=2 * alone) // 2)
     limits, kv = ServerLimits(connections_max=shared), KVFile(Path(config.kv_config_path))
     async with trio.open_nursery() as nursery:
+        why = ""
         try:
             await nursery.start(partial(serve_namesrv, config, env.network, kv=kv, limits=limits))
         except* (OSError, ValueError) as errors:
-            raise StartError(f"name server: {explain(first_cause(errors), config)}") from None
+            why = explain(first_cause(errors), config)
+        if why:
+            raise StartError(f"name server: {why}")
         yield replace(env, connections_max=max(1, env.connections_max * shared // alone))
         nursery.cancel_scope.cancel()

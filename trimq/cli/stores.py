@@ -42,6 +42,7 @@ def _in_node(path: Path) -> Iterator[tuple[list[BrokerConfig], Env]]:
     logging.getLogger("broker").addHandler(logging.NullHandler())  # its repairs of a copy are no news for the operator
     # A node runs in its directory, and a broker with one file wherever it was started.
     is_node = path.is_dir() or (files[0].parent / "trimq.service").is_file()
+    why = ""
     try:
         with chdir(files[0].parent if is_node else "."):
             configs = [load_config(file, defaults=default_settings(), environment=os.environ).config for file in files]
@@ -49,9 +50,11 @@ def _in_node(path: Path) -> Iterator[tuple[list[BrokerConfig], Env]]:
                 raise BadRequest(f"there is no store in {Path(missing[0]).resolve()}")
             yield configs, system_env()
     except* (ConfigError, StartError) as errors:
-        raise BadRequest(str(first_cause(errors))) from None
+        why = str(first_cause(errors))
     except* BlockingIOError:
-        raise BadRequest(f"the node of {path} is running: stop it first") from None
+        why = f"the node of {path} is running: stop it first"
+    if why:  # not inside `except*`, where early releases of Python 3.11 would wrap it in a group
+        raise BadRequest(why)
 
 
 @click.command()
