@@ -611,6 +611,21 @@ async def test_a_worker_whose_pops_are_denied_reports_that(cluster, mq):
         nursery.cancel_scope.cancel()
 
 
+@in_cluster(groups=1)
+async def test_a_worker_is_not_ready_while_its_name_server_knows_no_broker(cluster, mq):
+    reporter, [node] = Reporter(Path(), max_jobs=None, max_bytes=None), cluster.sim.nodes
+    await node.kill()
+    await cluster.sim.restart_name_server()
+    async with cluster.connect() as own, trio.open_nursery() as nursery:
+        nursery.start_soon(reporter.probe, own, ["new", "orders.*"])
+        await trio.sleep(5)
+        assert "no broker" in WorkerStatus(1, reporter.report, 0).problems[0]
+        await node.start()
+        await trio.sleep(10)
+        assert WorkerStatus(1, reporter.report, 0).problems == []
+        nursery.cancel_scope.cancel()
+
+
 @in_cluster(Setup(accounts=True), groups=1)
 async def test_a_worker_that_may_not_send_its_output_reports_that(cluster, mq):
     await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"], use=["g"]))

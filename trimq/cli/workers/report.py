@@ -16,7 +16,7 @@ import msgspec
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
 from trimq.client.timing import map_concurrently
-from trimq.errors import Denied, TrimqError
+from trimq.errors import Denied, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.platform import resident_bytes
 from trimq.tasks.rights import require_right_to_send
@@ -211,14 +211,16 @@ class Reporter:
 
 
 async def _problem_of(client: Client, topic: str) -> str:
-    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs none."""
+    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs any."""
     routes, problem = client.instance.routes, ""
     try:
         with anyio.fail_after(PROBE_S):
             route = None if "*" in topic else routes.known(topic)
             if route is None:
-                await client.instance.namesrv.require_all("" if "*" in topic else topic)
-                return ""
+                cluster = await client.instance.namesrv.cluster("" if "*" in topic else topic)
+                if cluster.missing:
+                    raise group_is_down(*cluster.missing)
+                return "" if cluster.brokerAddrTable else "no broker is registered with the name server"
     except (TrimqError, TimeoutError) as error:
         return str(error) or "no name server responds"
     async with client.pull() as reader:
