@@ -28,6 +28,7 @@ from tests.interop import chromium, java_home
 from tests.interop.apache import apache
 from tests.support.ports import free_port
 from tests.support.processes import local_cluster
+from trimq import blocking
 from trimq.testing import status
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
@@ -363,6 +364,22 @@ def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, clust
     for language in ("en", "zh"):
         user.speak(language)
         user.inspect("election")
+
+
+def test_figures_that_an_outage_affects_say_so(cluster, tmp_path):
+    with blocking.connect(cluster.namesrv_address) as mq:
+        mq.admin.create_topic("orders", queues=1)
+        with mq.subscribe("orders", group="billing"):
+            pass
+        mq.send("orders", b"tea")
+    with visit(tmp_path, "console", "-n", cluster.namesrv_address) as user:
+        user.sees("billing")
+        for node in cluster.nodes:
+            cluster.kill(node)
+        user.sees("Some data could not be read.")
+        assert "Loading" not in user.text(".glances .glance:has(.warn)")
+        assert "term 0" not in user.text(".group")
+        user.inspect("outage")
 
 
 def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):

@@ -1,7 +1,7 @@
 // Charts of message rates and lag, from the feed `history`.
 
 import { h } from './dom.js';
-import { changed, frame, placeholder, section } from './parts.js';
+import { atLeast, changed, frame, placeholder, section } from './parts.js';
 import { brief, minute, number, rate, span, t, time } from './words.js';
 
 const RANGES = { '5m': 300_000, '15m': 900_000, '1h': 3_600_000, '6h': 21_600_000, '24h': 86_400_000 };
@@ -30,7 +30,7 @@ function chart(title, lines, points, [start, end], show, current) {
   return h('figure.card.chart', {},
     h('figcaption', {},
       h('span.name', {}, title, near ? h('small', {}, ` ${time(near[0])}`) : null),
-      lines.map((each) => h('span', { class: each.style }, each.label ? h('i', {}) : null, each.label, ' ', h('b', {}, value(each) === null ? '–' : show(value(each)))))),
+      lines.map((each) => h('span', { class: each.style }, each.label ? h('i', {}) : null, each.label, ' ', h('b', {}, value(each) === null ? '–' : near ? show(value(each)) : atLeast(value(each), show))))),
     h('div.axis', {}, [top, top / 2, 0].map((each) => h('small', {}, brief(each)))),
     h('svg', { viewBox: '0 0 100 100', role: 'img', preserveAspectRatio: 'none', onpointermove: point, onpointerleave: point, 'aria-label': t('{title}: at most {most} in the last {span}', { title, most: show(most), span: span(end - start) }) },
       h('path.grid', { d: `M0 0H100M0 50H100M0 100H100${near ? `M${x(near)} 0V100` : ''}` }),

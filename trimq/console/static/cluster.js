@@ -10,7 +10,7 @@ import { count, number, rate, t } from './words.js';
 
 // The largest rows of another page, then the rest as one row, so that they add up to the total.
 function glance(page, title, data, field, empty, show = number, level = '') {
-  if (!data) return h('section.card.glance', { key: page }, h('h2', {}, title), h('p.soft', {}, t('Loading…')));
+  if (!data) return h('section.card.glance', { key: page }, h('h2', {}, title), data === null ? h('p.warn', {}, t('Some data could not be read.')) : h('p.soft', {}, t('Loading…')));
   const total = data.totals[field];
   const rows = data.rows.filter((each) => each[field]).slice(0, 3);
   const rest = total - sum(rows, (each) => each[field]);

@@ -69,7 +69,7 @@ function replicaGroup(group) {
   return h('section.card.group', { key: group.name },
     h('header', {},
       h('h3', {}, group.name),
-      h('span.soft', {}, group.trimq ? t('{strategy}, term {n}', { strategy: group.strategy, n: group.term }) : t('not a trimq broker')),
+      h('span.soft', {}, !group.trimq ? t('not a trimq broker') : group.strategy ? t('{strategy}, term {n}', { strategy: group.strategy, n: group.term }) : null),
       !group.trimq ? unable(t('Transfer leadership'), t('needs trimq brokers')) : replicated ? button(t('Transfer leadership'), () => transfer(group), { 'aria-label': t('Transfer leadership of {group}', { group: group.name }) }) : null),
     h('div.replicas', { role: 'table', 'aria-label': t('Replicas of {group}', { group: group.name }) },
       h('div.head', { role: 'row' },
