@@ -626,6 +626,28 @@ async def test_a_worker_is_not_ready_while_its_name_server_knows_no_broker(clust
         nursery.cancel_scope.cancel()
 
 
+@in_cluster(groups=1)
+async def test_a_worker_is_not_ready_while_it_cannot_read_what_its_pattern_matches(cluster, mq):
+    await mq.admin.create_topic("orders-a", queues=1)
+    for mode in "subscribe", "pop":
+        reporter = Reporter(Path(), max_jobs=None, max_bytes=None)
+        async with cluster.connect() as own, getattr(own, mode)("orders-*", group=mode) as orders:
+            reporter.watch([orders])
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(reporter.probe, own, ["orders-*"])
+                cluster.sim.isolate(cluster.sim.nodes[0])
+                await trio.sleep(10)
+                assert list(reporter.report.problems) == ["orders-a"]
+                await cluster.sim.heal()
+                await trio.sleep(30)
+                assert reporter.report.problems == {}
+                if mode == "pop":
+                    await mq.admin.delete_topic("orders-a")
+                    await trio.sleep(15)
+                    assert reporter.report.problems == {}
+                nursery.cancel_scope.cancel()
+
+
 @in_cluster(Setup(accounts=True), groups=1)
 async def test_a_worker_that_may_not_send_its_output_reports_that(cluster, mq):
     await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"], use=["g"]))

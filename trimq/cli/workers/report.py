@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import cycle
+from itertools import count, cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -116,7 +116,7 @@ class Reporter:
     def counting(self, group: str, handler: CallNext) -> CallNext:
         jobs = self.report.groups[group] = Jobs()
 
-        async def count(message: Received) -> None:
+        async def counted(message: Received) -> None:
             self._jobs_left -= 1
             if self._jobs_left <= 0:
                 self._reach("jobs")
@@ -135,7 +135,7 @@ class Reporter:
                 jobs.counts[bisect_left(jobs.bounds, seconds)] += 1
                 jobs.sum += seconds
 
-        return count
+        return counted
 
     def exiting(self, shutdown_s: float) -> None:
         self._exit_at = min(self._exit_at, anyio.current_time() + shutdown_s)
@@ -200,14 +200,24 @@ class Reporter:
 
     async def probe(self, client: Client, topics: Sequence[str]) -> None:
         """Check one topic per second in turn, or the same one again while it cannot be read."""
-        for topic in cycle(topics):
-            while True:
+        for topic in self._in_turn(topics):
+            while topic in topics or topic in self._matched_topics():
                 problem = await _problem_of(client, topic)
                 self.report.problems = {topic: problem} if problem else {}
                 self.report.denial = client.instance.feature(Denials).current
                 await anyio.sleep(PROBE_EVERY_S)
                 if not problem:
                     break
+
+    def _in_turn(self, topics: Sequence[str]) -> Iterator[str]:
+        """Repeat the handlers' topics, each time followed by one of those that their patterns match."""
+        for turn in count() if topics else ():
+            yield from topics
+            if matched := sorted(self._matched_topics()):
+                yield matched[turn % len(matched)]
+
+    def _matched_topics(self) -> set[str]:
+        return {topic for consumer in self._consumers for topic in consumer._matched}
 
 
 async def _problem_of(client: Client, topic: str) -> str:
