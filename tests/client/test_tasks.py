@@ -648,6 +648,33 @@ async def test_a_worker_is_not_ready_while_it_cannot_read_what_its_pattern_match
                 nursery.cancel_scope.cancel()
 
 
+@in_cluster()
+async def test_a_paused_or_deleted_topic_fails_readiness_only_in_an_outage(cluster, mq):
+    async def is_ready():
+        await trio.sleep(40)
+        return not reporter.report.problems
+
+    await mq.admin.create_topic("orders", queues=1, groups=["broker-b"])
+    reporter = Reporter(Path(), max_jobs=None, max_bytes=None)
+    async with cluster.connect() as own, own.pop("orders", group="g"), trio.open_nursery() as nursery:
+        nursery.start_soon(reporter.probe, own, ["orders"])
+        assert await is_ready()
+        await restart_with(cluster.sim, "broker-a")
+        await cluster.sim.restart_name_server()
+        assert not await is_ready(), "the name server lacks the topic, but it is not deleted"
+        await restart_with(cluster.sim, "broker-a", "broker-b")
+        await trio.sleep(10)
+        await mq.admin.update_topic("orders", perm=2)
+        assert await is_ready()
+        cluster.sim.isolate(cluster.sim.nodes[0])
+        assert not await is_ready()
+        await cluster.sim.heal()
+        await trio.sleep(10)
+        await mq.admin.delete_topic("orders")
+        assert await is_ready()
+        nursery.cancel_scope.cancel()
+
+
 @in_cluster(Setup(accounts=True), groups=1)
 async def test_a_worker_that_may_not_send_its_output_reports_that(cluster, mq):
     await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"], use=["g"]))

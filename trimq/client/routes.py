@@ -460,6 +460,11 @@ class NameServers:
         route = await self.route(queue.topic)
         return route is None or not route.owners
 
+    async def is_deleted(self, topic: str, groups: Iterable[str]) -> bool:
+        """Return whether a topic has no route, although each of its former replica groups is running or removed."""
+        info = await self._cluster(ClusterInfoHeader(missing=True, removed=True))
+        return {*groups} <= {*info.brokerAddrTable, *(info.removedGroups or ())} and await self.route(topic) is None
+
     async def require_all(self, topic: str = "") -> None:
         """Raise `NoRoute` if a replica group (that had this topic) is down, since routes then lack its queues."""
         if missing := (await self.cluster(topic)).missing:

@@ -24,7 +24,7 @@ from trimq.tasks.rights import require_right_to_send
 if TYPE_CHECKING:
     from trimq.app import CallNext
     from trimq.client.client import Client
-    from trimq.client.model import Received
+    from trimq.client.model import Queue, Received
     from trimq.client.push_consumer import PushConsumer
 
 __all__ = ["Jobs", "Report", "Reporter", "crowded_flag", "read_report"]
@@ -221,20 +221,30 @@ class Reporter:
 
 
 async def _problem_of(client: Client, topic: str) -> str:
-    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs any."""
-    routes, problem = client.instance.routes, ""
+    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
+    route = None if "*" in topic else client.instance.routes.known(topic)
+    queues = () if route is None else route.read_queues or route.write_queues  # it may be paused
+    problem = await _problem_of_queues(client, queues)
+    if queues and not problem:
+        return ""
+    namesrv, owners = client.instance.namesrv, map(client.instance.routes.owner, queues)
     try:
         with anyio.fail_after(PROBE_S):
-            route = None if "*" in topic else routes.known(topic)
-            if route is None:
-                cluster = await client.instance.namesrv.cluster("" if "*" in topic else topic)
-                if cluster.missing:
-                    raise group_is_down(*cluster.missing)
-                return "" if cluster.brokerAddrTable else "no broker is registered with the name server"
+            if problem and not await namesrv.is_deleted(topic, owners):  # a cached route outlives its topic
+                return problem
+            cluster = await namesrv.cluster("" if "*" in topic else topic)
     except (TrimqError, TimeoutError) as error:
-        return str(error) or "no name server responds"
+        return problem or str(error) or "no name server responds"
+    if cluster.missing:
+        return problem or str(group_is_down(*cluster.missing))
+    return "" if cluster.brokerAddrTable else problem or "no broker is registered with the name server"
+
+
+async def _problem_of_queues(client: Client, queues: Sequence[Queue]) -> str:
+    """Return why none of the queues' replica groups responds, or ""."""
+    routes, problem = client.instance.routes, ""
     async with client.pull() as reader:
-        for queue in {routes.owner(queue): queue for queue in route.read_queues}.values():
+        for queue in {routes.owner(queue): queue for queue in queues}.values():
             try:
                 with anyio.fail_after(PROBE_S):
                     await reader.bounds(queue)
