@@ -664,7 +664,7 @@ async def test_a_paused_or_deleted_topic_fails_readiness_only_in_an_outage(clust
         assert not await is_ready(), "the name server lacks the topic, but it is not deleted"
         await restart_with(cluster.sim, "broker-a", "broker-b")
         await trio.sleep(10)
-        await mq.admin.update_topic("orders", perm=2)
+        await mq.admin.update_topic("orders", perm=0)
         assert await is_ready()
         cluster.sim.isolate(cluster.sim.nodes[0])
         assert not await is_ready()
@@ -672,6 +672,21 @@ async def test_a_paused_or_deleted_topic_fails_readiness_only_in_an_outage(clust
         await trio.sleep(10)
         await mq.admin.delete_topic("orders")
         assert await is_ready()
+        nursery.cancel_scope.cancel()
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_a_name_server_that_knows_only_a_follower_makes_no_worker_ready(cluster, mq):
+    reporters = {topic: Reporter(Path(), max_jobs=None, max_bytes=None) for topic in ("t", "t*")}
+    async with cluster.connect() as own, own.pop("t", group="g"), trio.open_nursery() as nursery:
+        for topic, reporter in reporters.items():
+            nursery.start_soon(reporter.probe, own, [topic])
+        for node in cluster.sim.nodes[:2]:
+            await node.kill()
+        await trio.sleep(10)
+        await cluster.sim.restart_name_server()
+        await trio.sleep(40)
+        assert [list(each.report.problems) for each in reporters.values()] == [["t"], ["t*"]]
         nursery.cancel_scope.cancel()
 
 

@@ -461,9 +461,10 @@ class NameServers:
         return route is None or not route.owners
 
     async def is_deleted(self, topic: str, groups: Iterable[str]) -> bool:
-        """Return whether a topic has no route, although each of its former replica groups is running or removed."""
+        """Return whether a topic has no route, although each of its former groups has a leader or is removed."""
         info = await self._cluster(ClusterInfoHeader(missing=True, removed=True))
-        return {*groups} <= {*info.brokerAddrTable, *(info.removedGroups or ())} and await self.route(topic) is None
+        led = {name for name, group in info.brokerAddrTable.items() if LEADER_ID in group.brokerAddrs}
+        return {*groups} <= {*led, *(info.removedGroups or ())} and await self.route(topic) is None
 
     async def require_all(self, topic: str = "") -> None:
         """Raise `NoRoute` if a replica group (that had this topic) is down, since routes then lack its queues."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import anyio
 import msgspec
 
+from trimq.client.model import Queue
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
 from trimq.client.timing import map_concurrently
@@ -24,7 +25,7 @@ from trimq.tasks.rights import require_right_to_send
 if TYPE_CHECKING:
     from trimq.app import CallNext
     from trimq.client.client import Client
-    from trimq.client.model import Queue, Received
+    from trimq.client.model import Received
     from trimq.client.push_consumer import PushConsumer
 
 __all__ = ["Jobs", "Report", "Reporter", "crowded_flag", "read_report"]
@@ -223,7 +224,9 @@ class Reporter:
 async def _problem_of(client: Client, topic: str) -> str:
     """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
     route = None if "*" in topic else client.instance.routes.known(topic)
-    queues = () if route is None else route.read_queues or route.write_queues  # it may be paused
+    queues: Sequence[Queue] = ()
+    if route is not None:  # a paused topic has no readable queues
+        queues = route.read_queues or [Queue(topic, group.name, 0) for group in route.groups]
     problem = await _problem_of_queues(client, queues)
     if queues and not problem:
         return ""
@@ -237,7 +240,7 @@ async def _problem_of(client: Client, topic: str) -> str:
         return problem or str(error) or "no name server responds"
     if cluster.missing:
         return problem or str(group_is_down(*cluster.missing))
-    return "" if cluster.brokerAddrTable else problem or "no broker is registered with the name server"
+    return "" if cluster.leader_count else problem or "no broker is registered as a leader with the name server"
 
 
 async def _problem_of_queues(client: Client, queues: Sequence[Queue]) -> str:
