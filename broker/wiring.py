@@ -245,7 +245,7 @@ class Wiring:
         calls = add(ClientCalls())
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
-        cursors = add(Cursors(admission, queues))
+        cursors = add(Cursors(admission, queues, self.subscriptions.latest_mode))
         rewind = add(RecoveryRewind(admission, replicator, queues, self.subscriptions, cursors, self.recovered))
         backlog = Backlog(
             state,

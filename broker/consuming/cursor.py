@@ -89,7 +89,9 @@ class Change:
 class Cursors(Component):
     """The cursors of one replica, with their timers and listeners."""
 
-    def __init__(self, admission: Admission, queues: Queues) -> None:
+    def __init__(self, admission: Admission, queues: Queues, mode_of: Callable[[int, str], str | None]) -> None:
+        self.mode_of = mode_of
+        """Returns how a consumer group last read a topic, by the group's id."""
         self.timers = LeaseTimers()
         self.on_available: list[Callable[[int, int], None]] = []
         """Called with a consumer group id and a queue key when popped messages are ready again, or stop blocking."""
@@ -740,8 +742,7 @@ class Cursor:
         if topic is None or leases.floor < self.passed:
             return False
         subscribed = named_owner(topic.name).topic if is_retry(topic.name) else topic.name
-        subscription = self._tables.subscriptions.get(self.gid, subscribed)
-        return bool(subscribed) and (subscription is None or subscription.mode != "pull")
+        return bool(subscribed) and self._all.mode_of(self.gid, subscribed) != "pull"
 
     def requeue(self, change: Change, offsets: Iterable[int], *, failed: bool) -> None:
         """Make messages ready again, after their leases have expired."""

@@ -136,6 +136,11 @@ class SubscriptionRegistry(Component):
             usage = None if info is None else tables.subscriptions.get(info.gid, topic)
         return usage is not None and usage.mode == "pull"
 
+    def latest_mode(self, gid: int, topic: str) -> ConsumeMode | None:
+        """Return how a group last read a topic, even if that is not in the log yet. None if it has no subscription."""
+        latest = self._changed.get((gid, topic)) or self._tables.subscriptions.get(gid, topic)
+        return None if latest is None else latest.mode
+
     def retry_destination(self, group: str, origin: str, source: str) -> str:
         """Return the topic for the next attempt of a message that was popped from `origin` and is now in `source`."""
         pushed = names.retry_topic(group)

@@ -441,3 +441,20 @@ def test_a_message_without_a_key_avoids_the_removed_group_of_a_formerly_compacte
         SendInTransaction(topic="eu_orders"),
         seed=8097194,
     )
+
+
+def test_a_release_just_after_a_groups_first_pop_keeps_the_order():
+    check(
+        Join(group="billing_orders", mode="pop", source="eu_*", start="last"),
+        CreateTopic(topic="eu_refunds", queues=2),
+        SendAtomic(topic="eu_refunds", other="eu_refunds"),
+        CreateTopic(topic="eu_orders", kind="logical"),
+        RemoveQueue(topic="eu_refunds"),
+        SendBatch(topic="eu_orders", key="k1"),
+        SendInTransaction(topic="eu_refunds", key="k1"),
+        Leave(group="billing_orders"),
+        MoveQueue(topic="eu_orders"),
+        Visit(group="billing_orders", keep_mode=True, count=2),
+        Visit(group="billing_orders", keep_mode=True),
+        Visit(group="billing_orders", mode="ordered"),
+    )
