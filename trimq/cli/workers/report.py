@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import anyio
 import msgspec
 
-from trimq.client.model import Queue
+from trimq.cli.workers.readiness import PROBE_S, problem_of
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
 from trimq.client.timing import map_concurrently
-from trimq.errors import Denied, TrimqError, group_is_down
+from trimq.errors import Denied, TrimqError
 from trimq.logs import library_log
 from trimq.platform import resident_bytes
 from trimq.tasks.rights import require_right_to_send
@@ -34,7 +34,6 @@ log = library_log(__name__)
 
 REPORT_S: Final = 0.25
 PROBE_EVERY_S: Final = 1.0
-PROBE_S: Final = 3.0
 
 
 class Jobs(msgspec.Struct):
@@ -203,7 +202,7 @@ class Reporter:
         """Check one topic per second in turn, or the same one again while it cannot be read."""
         for topic in self._in_turn(topics):
             while topic in topics or topic in self._matched_topics():
-                problem = await _problem_of(client, topic)
+                problem = await problem_of(client, topic)
                 self.report.problems = {topic: problem} if problem else {}
                 self.report.denial = client.instance.feature(Denials).current
                 await anyio.sleep(PROBE_EVERY_S)
@@ -219,39 +218,3 @@ class Reporter:
 
     def _matched_topics(self) -> set[str]:
         return {topic for consumer in self._consumers for topic in consumer._matched}
-
-
-async def _problem_of(client: Client, topic: str) -> str:
-    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
-    route = None if "*" in topic else client.instance.routes.known(topic)
-    queues: Sequence[Queue] = ()
-    if route is not None:  # a paused topic has no readable queues
-        queues = route.read_queues or [Queue(topic, group.name, 0) for group in route.groups]
-    problem = await _problem_of_queues(client, queues)
-    if queues and not problem:
-        return ""
-    namesrv, owners = client.instance.namesrv, map(client.instance.routes.owner, queues)
-    try:
-        with anyio.fail_after(PROBE_S):
-            if problem and not await namesrv.is_deleted(topic, owners):  # a cached route outlives its topic
-                return problem
-            cluster = await namesrv.cluster("" if "*" in topic else topic)
-    except (TrimqError, TimeoutError) as error:
-        return problem or str(error) or "no name server responds"
-    if cluster.missing:
-        return problem or str(group_is_down(*cluster.missing))
-    return "" if cluster.leader_count else problem or "no broker is registered as a leader with the name server"
-
-
-async def _problem_of_queues(client: Client, queues: Sequence[Queue]) -> str:
-    """Return why none of the queues' replica groups responds, or ""."""
-    routes, problem = client.instance.routes, ""
-    async with client.pull() as reader:
-        for queue in {routes.owner(queue): queue for queue in queues}.values():
-            try:
-                with anyio.fail_after(PROBE_S):
-                    await reader.bounds(queue)
-                return ""
-            except (TrimqError, TimeoutError) as error:
-                problem = str(error) or f"replica group {routes.owner(queue)} does not respond"
-    return problem

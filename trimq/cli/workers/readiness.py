@@ -1,0 +1,70 @@
+"""Whether a worker can read a topic, as its `/readyz` reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import anyio
+
+from trimq.client.model import Queue
+from trimq.client.routes import LEADER_ID, Route
+from trimq.errors import TrimqError, group_is_down
+from trimq.message.names import LOGICAL_GROUP
+
+if TYPE_CHECKING:
+    from trimq.client.client import Client
+    from trimq.wire.body.route import ClusterInfo
+
+__all__ = ["PROBE_S", "problem_of"]
+
+PROBE_S: Final = 3.0
+
+
+async def problem_of(client: Client, topic: str) -> str:
+    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
+    route = None if "*" in topic else client.instance.routes.known(topic)
+    queues = () if route is None else route.read_queues or _paused_queues(route)
+    problem = await _problem_of_queues(client, queues)
+    if queues and not problem:
+        return ""
+    namesrv, owners = client.instance.namesrv, map(client.instance.routes.owner, queues)
+    try:
+        with anyio.fail_after(PROBE_S):
+            if problem and not await namesrv.is_deleted(topic, owners):  # a cached route outlives its topic
+                return problem
+            cluster = await namesrv.cluster("" if "*" in topic else topic)
+    except (TrimqError, TimeoutError) as error:
+        return problem or str(error) or "no name server responds"
+    # After its restart, a name server does not know the topics of a replica group without a leader.
+    return "" if cluster.is_complete else problem or _problem_of_cluster(cluster)
+
+
+def _paused_queues(route: Route) -> list[Queue]:
+    """Return queues that reach every replica group of a topic that has no readable ones."""
+    if route.owners:
+        return [Queue(route.topic, LOGICAL_GROUP, number) for number in range(len(route.owners))]
+    return [Queue(route.topic, group.name, 0) for group in route.groups]
+
+
+async def _problem_of_queues(client: Client, queues: Sequence[Queue]) -> str:
+    """Return why none of the queues' replica groups responds, or ""."""
+    routes, problem = client.instance.routes, ""
+    async with client.pull() as reader:
+        for queue in {routes.owner(queue): queue for queue in queues}.values():
+            try:
+                with anyio.fail_after(PROBE_S):
+                    await reader.bounds(queue)
+                return ""
+            except (TrimqError, TimeoutError) as error:
+                problem = str(error) or f"replica group {routes.owner(queue)} does not respond"
+    return problem
+
+
+def _problem_of_cluster(cluster: ClusterInfo) -> str:
+    if cluster.missing:
+        return str(group_is_down(*cluster.missing))
+    for name, group in sorted(cluster.brokerAddrTable.items()):
+        if LEADER_ID not in group.brokerAddrs:
+            return f"replica group {name} has no leader"
+    return "no broker is registered with the name server"
