@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
@@ -97,15 +98,21 @@ async def test_the_leader_of_another_replica_group_makes_no_new_worker_ready(clu
         nursery.cancel_scope.cancel()
 
 
-@in_cluster()
-async def test_any_owner_of_a_paused_logical_topic_makes_a_worker_ready(cluster, mq):
-    await (await Placement.of(mq.admin.session, "orders")).change({0: "broker-b", 1: "broker-a"})
-    await mq.admin.update_topic("orders", perm=2)
-    async with cluster.connect() as own, own.pop("orders", group="g"):
-        await trio.sleep(5)
-        await restart_with(cluster.sim, "broker-a")
-        await trio.sleep(40)
-        assert not own.instance.routes.known("orders").read_queues
-        assert await problem_of(own, "orders") == ""
-        cluster.sim.isolate(cluster.sim.nodes[0])
-        assert await problem_of(own, "orders")
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("owners", [("broker-a", "broker-b"), ("broker-b", "broker-a")])
+def test_any_owner_of_a_logical_topic_makes_a_worker_ready(owners, is_paused):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await (await Placement.of(mq.admin.session, "orders")).change(dict(enumerate(owners)))
+        if is_paused:
+            await mq.admin.update_topic("orders", perm=2)
+        async with cluster.connect() as own, own.pop("orders", group="g"):
+            await trio.sleep(5)
+            await restart_with(cluster.sim, "broker-a")
+            await trio.sleep(40)
+            assert bool(own.instance.routes.known("orders").read_queues) != is_paused
+            assert await problem_of(own, "orders") == ""
+            cluster.sim.isolate(cluster.sim.nodes[0])
+            assert await problem_of(own, "orders")
+
+    scenario()

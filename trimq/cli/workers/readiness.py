@@ -23,8 +23,9 @@ PROBE_S: Final = 3.0
 
 async def problem_of(client: Client, topic: str) -> str:
     """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
-    route = None if "*" in topic else client.instance.routes.known(topic)
-    queues = () if route is None else route.read_queues or _paused_queues(route)
+    is_pattern = "*" in topic
+    route = None if is_pattern else client.instance.routes.known(topic)
+    queues = () if route is None else _queues_to_probe(route)
     problem = await _problem_of_queues(client, queues)
     if queues and not problem:
         return ""
@@ -33,18 +34,20 @@ async def problem_of(client: Client, topic: str) -> str:
         with anyio.fail_after(PROBE_S):
             if problem and not await namesrv.is_deleted(topic, owners):  # a cached route outlives its topic
                 return problem
-            cluster = await namesrv.cluster("" if "*" in topic else topic)
+            cluster = await namesrv.cluster("" if is_pattern else topic)
     except (TrimqError, TimeoutError) as error:
         return problem or str(error) or "no name server responds"
-    # After its restart, a name server does not know the topics of a replica group without a leader.
-    return "" if cluster.is_complete else problem or _problem_of_cluster(cluster)
+    # A pattern finds its topics by asking every leader.
+    is_known = cluster.is_complete if is_pattern else cluster.leader_count > 0 and not cluster.missing
+    return "" if is_known else problem or _problem_of_cluster(cluster)
 
 
-def _paused_queues(route: Route) -> list[Queue]:
-    """Return queues that reach every replica group of a topic that has no readable ones."""
-    if route.owners:
-        return [Queue(route.topic, LOGICAL_GROUP, number) for number in range(len(route.owners))]
-    return [Queue(route.topic, group.name, 0) for group in route.groups]
+def _queues_to_probe(route: Route) -> Sequence[Queue]:
+    """Return queues in the replica groups that serve a topic. A paused topic has no readable ones."""
+    if not route.owners:
+        return route.read_queues or [Queue(route.topic, group.name, 0) for group in route.groups]
+    owned = [number for number in range(len(route.owners)) if number not in route.unowned]
+    return [Queue(route.topic, LOGICAL_GROUP, number) for number in owned or [0]]
 
 
 async def _problem_of_queues(client: Client, queues: Sequence[Queue]) -> str:
