@@ -11,6 +11,7 @@ import trio
 from click.testing import CliRunner
 
 import trimq
+from trimq.admin.accounts import RIGHTS
 from trimq.cli import main
 from trimq.errors import Denied
 from trimq.message.ids import parse_offset_message_id
@@ -84,6 +85,16 @@ def test_a_file_becomes_accounts_and_programs_log_in_with_them(address: str, run
     file.write_text(FILE.replace(', "bills*"', ""))
     assert "revoke Pub Topic:bills* from shop" in run("apply", str(file), "--yes")
     run("test", "shop", "send", "bills-2026", status=1)
+
+
+def test_a_file_can_state_every_right(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "accounts.toml"
+    file.write_text("[ops]\nadmin = true\n")
+    run("apply", str(file), "--yes")
+    words = [word for word in RIGHTS if word != "look"]
+    run("create", "shop", "--look", *(f"--{word}=orders" for word in words))
+    file.write_text("[shop]\nlook = true\n" + "".join(f'{word} = ["orders"]\n' for word in words))
+    assert run("apply", str(file), "--yes") == "no changes\n"
 
 
 def test_accounts_one_by_one(address: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -412,9 +412,9 @@ async def show(admin: Admin, name: str, as_json: bool) -> None:
 async def apply(admin: Admin, file: Path, yes: bool, as_json: bool) -> None:
     """Create or update accounts from a TOML file.
 
-    The changes are shown before they are applied. The file has one table per account, with `send`, `read`, `use`
-    and `configure` (lists of names) and `look` and `admin` (booleans). Accounts that are not in the file are left
-    unchanged.
+    The changes are shown before they are applied. The file has one table per account, with `send`, `read`,
+    `create`, `use` and `configure` (lists of names) and `look` and `admin` (booleans). Accounts that are not in the
+    file are left unchanged.
     """
     import tomllib
 
@@ -458,16 +458,14 @@ def _describe(step: AccountChange) -> str:
 
 
 def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: unvalidated TOML
-    known = {"send": list, "read": list, "use": list, "configure": list, "look": bool, "admin": bool}
+    known = dict.fromkeys(RIGHTS, list) | {"look": bool, "admin": bool}
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
         raise ValueError(
-            f"[{name}] may contain only the lists send, read, use and configure, and the booleans look and admin"
+            f"[{name}] may contain only the lists send, read, create, use and configure,"
+            " and the booleans look and admin"
         )
-    use = table.get("use", default_groups(name) if table.get("read") else [])
-    rights = rights_of(
-        table.get("send", ()), table.get("read", ()), use, bool(table.get("look")), table.get("configure", ())
-    )
-    return bool(table.get("admin")), rights
+    rights = {"use": default_groups(name) if table.get("read") else [], **table}
+    return rights.pop("admin", False), rights_of(**rights)
 
 
 @account.command("test")
