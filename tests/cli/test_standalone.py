@@ -113,3 +113,13 @@ def test_programs_in_other_languages_read_one_line(tmp_path: Path) -> None:
         assert process.wait(20) == 0
         assert process.stdout.read() == ""
     assert not (tmp_path / ".trimq").exists(), "nothing is left"
+
+
+def test_a_console_port_that_has_no_effect_is_warned_of(tmp_path: Path) -> None:
+    options = ["--port", "0", "--memory", "--print-address", "--console-port", "0"]
+    command = [sys.executable, "-m", "trimq.cli", "standalone", *options]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, **pipes, text=True, env=environment(tmp_path)) as process:
+        process.stdout.readline()
+        process.terminate()
+        assert "--console-port has no effect" in process.communicate(timeout=20)[1]

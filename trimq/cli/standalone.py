@@ -86,6 +86,8 @@ def command(
         config = _configure(path, port, broker_port, bind, quiet=print_address)
     except ConfigError as error:
         fail(str(error), 2)
+    if print_address and console_port not in (None, -1):
+        click.echo("warning: --console-port has no effect, because --print-address starts no console", err=True)
     try:
         trio.run(
             _run,
