@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from broker.replication.master_slave.rules import RAFT, SYNC, HaConfig
@@ -62,7 +62,7 @@ class GroupConfig:
     lone_async_flush: bool = False
     """Like `unsafe_async_flush`, but only while the group has one voter."""
 
-    def overridden(self, detail: GroupDetail) -> Iterator[str]:
+    def overridden(self, detail: GroupDetail, voters: Sequence[Member]) -> Iterator[str]:
         """Describe each setting that has no effect while this replica leads a group with the settings `detail`."""
         command = f"trimq admin group set-strategy -g {self.group} -s"
         is_slave = self.strategy != RAFT and not self.ha.founds  # its file does not choose between sync and async
@@ -84,6 +84,14 @@ class GroupConfig:
                 f"mappedFileSizeCommitLog is {self.segment_bytes}, but the replica group was formed with "
                 f"{detail.segment_bytes}, which cannot change"
             )
+        ranks = {voter.id: voter.rank for voter in voters}
+        if detail.strategy == RAFT and self.preferred_leader in ranks:
+            best = min(ranks, key=ranks.__getitem__)
+            if ranks[best] < ranks[self.preferred_leader]:
+                yield (
+                    f"preferredLeaderId is {self.preferred_leader}, but the replica group prefers {best}, "
+                    "because a replica keeps the rank with which it joined: update the file"
+                )
 
     def members(self) -> tuple[Member, ...]:
         """Return the peers as members. The preferred leader has rank 0, and the others are ranked by id.

@@ -214,7 +214,8 @@ class GroupTurns:
             self.trust.lead(group.core, change.term)
             self.master.begin(group, group.core, trio.current_time())
             self.leading.begin(self._nursery, group, change.term, change.noop_index)
-            for problem in self._config.overridden(detail_of(group.core.membership)):
+            membership = group.core.membership
+            for problem in self._config.overridden(detail_of(membership), membership.voters if membership else ()):
                 log.warning("a setting is not in effect", extra={"group": self._config.group, "problem": problem})
         silent_ms = group.core.silence_ms if group.core is not None and not change.leader else None
         self.role_state.publish(change.role, change.term, ready=self.leading.ready, silent_ms=silent_ms or 0)

@@ -52,7 +52,10 @@ EFFECTIVE_DEFAULTS = {"brokerName": "the host name"}
 EFFECTIVE_VALUES = {"brokerId": "0 to 255", "maxMessageSize": "1 to 4MiB"}
 """Where the broker's behaviour differs from the field's default, or from the range that its parser accepts."""
 
-FORMED = {"mappedFileSizeCommitLog", "timerRollSeconds", "dLegerPeers"}
+FORMED = {
+    *("mappedFileSizeCommitLog", "timerRollSeconds", "dLegerPeers", "preferredLeaderId"),
+    *("clusterTopicEnable", "brokerTopicEnable"),
+}
 
 BROKER: Mapping[str, Mapping[str, str]] = {
     "Names and addresses": {
@@ -85,9 +88,9 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "flushDiskType": "for master and slaves, and `local`: whether an acknowledgement waits for fsync. With `raft` it does, unless `raftUnsafeAsyncFlush` is set",
         "dLegerPeers": "the initial voters and their replication addresses. Once the group has formed, its log holds the membership",
         "dLegerSelfId": "this replica's id in `dLegerPeers`",
-        "dLegerGroup": "accepted for compatibility with RocketMQ; must equal `brokerName`",
+        "dLegerGroup": "accepted for compatibility with RocketMQ; under Raft, it must equal `brokerName`",
         "maintenanceNode": "this replica hands over leadership and gets none back; `trimq machine maintenance` sets it",
-        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 s. "
+        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 to 40 s. "
         "By default, it is the one with the lowest id",
         "raftBindAddress": "the address on which replication listens, for a machine behind NAT. Defaults to this replica's IP address in `dLegerPeers`, or else `bindAddress`",
         "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
@@ -122,8 +125,8 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "autoCreateTopicEnable": "a send to an unknown topic creates it",
         "autoCreateSubscriptionGroup": "the first member of an unknown consumer group creates it",
         "defaultTopicQueueNums": "the maximum number of queues that such a topic gets in this replica group; clients may request fewer",
-        "clusterTopicEnable": "allow the topic named after the cluster",
-        "brokerTopicEnable": "allow the topic named after the replica group",
+        "clusterTopicEnable": "if false, the topic named after the cluster is created without read and write permission",
+        "brokerTopicEnable": "the same for the topic named after the replica group",
         "brokerPermission": "4 makes the replica group read-only, so consumers can finish before it is removed",
         "adminAllowFrom": "addresses, besides this machine, that may [administer](security.md#administration-without-accounts) the broker",
         "proxyProtocolFrom": "[load balancers](security.md#behind-a-load-balancer) whose connections begin with a PROXY header",
@@ -172,12 +175,12 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "maxMessageSize": "messages that are larger as sent, after any compression, are rejected. A value above 4 MiB and below 2 GiB is lowered to 4 MiB, with a notice in the log",
         "maxFrameSize": "a connection that sends a larger request is closed",
         "maxConnectionsPerAddress": "further connections are rejected. 0 means half of the [broker's limit](limits.md)",
-        "longPollingEnable": "hold a pull from an empty queue until a message arrives, or the client's timeout expires",
-        "shortPollingTimeMills": "how long a pull from an empty queue is held without long polling",
+        "longPollingEnable": "hold a pull from an empty queue until a message arrives, or the client's timeout expires, at most 30 s",
+        "shortPollingTimeMills": "how long a pull from an empty queue is held without long polling; the limit of 30 s applies too",
         "maxTransferCountOnMessageInMemory": "the most messages in one pull of a RocketMQ client",
         "maxTransferBytesOnMessageInMemory": "the most bytes in one pull of a RocketMQ client, and in a pop from memory",
-        "maxTransferCountOnMessageInDisk": "the most messages in one pull of a RocketMQ client that reads from disk",
-        "maxTransferBytesOnMessageInDisk": "the most bytes in one pop, or pull of a RocketMQ client, that reads from disk",
+        "maxTransferCountOnMessageInDisk": "the most messages in one pull of a RocketMQ client that reads from disk; the limit for memory applies too",
+        "maxTransferBytesOnMessageInDisk": "the most bytes in one pop, or pull of a RocketMQ client, that reads from disk; the limit for memory applies too",
         "sendThreadPoolQueueCapacity": "how many slow requests may be queued; further ones get SYSTEM_BUSY",
         "pullThreadPoolQueueCapacity": "how many reads may wait in long polling",
         "idempotencyKeysMax": "how many [idempotency keys](idempotency.md) a replica group remembers. One topic may use half",
