@@ -112,7 +112,7 @@ async def test_a_key_waits_for_its_replica_group_however_long_that_is_down(clust
     await trio.sleep(2 * KEYED_S)
     async with cluster.connect() as fresh:
         assert (await fresh.send("t", "again", idempotency_key=keys[FIRST])).duplicate
-        with trio.fail_after(5), pytest.raises(NotStored, match=f"{SECOND}, which its idempotency key selects"):
+        with trio.fail_after(5), pytest.raises(NotStored, match=f"{SECOND}, which its idem.*same idempotency key"):
             await fresh.send("t", "again", idempotency_key=keys[SECOND])
         await restart_with(cluster.sim, FIRST, SECOND)
         assert same(await send_all(fresh, SOME)) == same(first)

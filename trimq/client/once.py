@@ -201,7 +201,8 @@ class OnceSender:
             text = f"message {head.id} to {group}, which its idempotency key selects: {error.message}"
             if error._is_unconfirmed:
                 raise SendUnknown(text, id=head.id, reason=error.reason) from error
-            raise NotStored(text, reason=error.reason) from error
+            advice = "nothing was stored: send it again, with the same idempotency key, order key and queue"
+            raise NotStored(text, advice=advice, reason=error.reason) from error
 
 
 def _error_of(response: Command, group: str, message: Message) -> TrimqError:
