@@ -9,7 +9,7 @@
     │   └── BadName
     ├── BrokerError             any other error response from a server: .code, .remark
     ├── NoRoute                 no name server, topic, writable queue or broker is available
-    ├── NotStored               the message was definitely not stored; it can be sent again, to any queue
+    ├── NotStored               the message was definitely not stored; it can be sent again
     ├── SendUnknown             the message may have been stored: .id; send the same Message again
     ├── NoReply                 a request got no reply in time: .id; it may still be processed
     ├── Busy                    the server is overloaded: .retry_after
@@ -126,7 +126,10 @@ class NoRoute(TrimqError):
 
 
 class NotStored(TrimqError):
-    """Raised when a send failed, and the message was definitely not stored. It can be sent again, to any queue."""
+    """Raised when a send failed, and the message was definitely not stored.
+
+    It can be sent again: to any queue, unless it has an idempotency key.
+    """
 
     default_advice = "nothing was stored, so the message can be sent again, to any queue"
     retriable = True

@@ -85,12 +85,12 @@ class GroupConfig:
                 f"{detail.segment_bytes}, which cannot change"
             )
         ranks = {voter.id: voter.rank for voter in voters}
-        if detail.strategy == RAFT and self.preferred_leader in ranks:
-            best = min(ranks, key=ranks.__getitem__)
-            if ranks[best] < ranks[self.preferred_leader]:
+        if detail.strategy == RAFT and (rank := ranks.pop(self.preferred_leader, None)) is not None:
+            rivals = [node for node, other in ranks.items() if other <= rank]
+            if rivals:
                 yield (
-                    f"preferredLeaderId is {self.preferred_leader}, but the replica group prefers {best}, "
-                    "because a replica keeps the rank with which it joined: update the file"
+                    f"preferredLeaderId is {self.preferred_leader}, but the replica group does not rank it before "
+                    f"{', '.join(rivals)}: a replica keeps the rank with which it last joined"
                 )
 
     def members(self) -> tuple[Member, ...]:

@@ -180,7 +180,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "maxTransferCountOnMessageInMemory": "the most messages in one pull of a RocketMQ client",
         "maxTransferBytesOnMessageInMemory": "the most bytes in one pull of a RocketMQ client, and in a pop from memory",
         "maxTransferCountOnMessageInDisk": "the most messages in one pull of a RocketMQ client that reads from disk; the limit for memory applies too",
-        "maxTransferBytesOnMessageInDisk": "the most bytes in one pop, or pull of a RocketMQ client, that reads from disk; the limit for memory applies too",
+        "maxTransferBytesOnMessageInDisk": "the most bytes in one pop, or pull of a RocketMQ client, that reads from disk; for a pull, the limit for memory applies too",
         "sendThreadPoolQueueCapacity": "how many slow requests may be queued; further ones get SYSTEM_BUSY",
         "pullThreadPoolQueueCapacity": "how many reads may wait in long polling",
         "idempotencyKeysMax": "how many [idempotency keys](idempotency.md) a replica group remembers. One topic may use half",

@@ -378,7 +378,7 @@ class Producer:
             queue: The queue to send to. By default it is chosen by the order key, or else in rotation.
 
         Raises:
-            NotStored: if the message was definitely not stored. It can be sent again, to any queue.
+            NotStored: if the message was definitely not stored. It can be sent again.
             SendUnknown: if the message may have been stored. Send the *same* `Message` again; it is stored once.
             BadRequest: if the message is invalid.
             NoRoute: if no broker is available for the topic.
