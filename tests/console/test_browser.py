@@ -29,6 +29,7 @@ from tests.interop.apache import apache
 from tests.support.ports import free_port
 from tests.support.processes import local_cluster
 from trimq import blocking
+from trimq.message.properties import PRIORITY
 from trimq.testing import status
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
@@ -380,6 +381,36 @@ def test_figures_that_an_outage_affects_say_so(cluster, tmp_path):
         assert "Loading" not in user.text(".glances .glance:has(.warn)")
         assert "term 0" not in user.text(".group")
         user.inspect("outage")
+
+
+def test_the_header_shows_an_outage_after_going_back_from_a_dialog(cluster, tmp_path):
+    with visit(tmp_path, "console", "-n", cluster.namesrv_address) as user:
+        user.go("nodes")
+        user.go("topics")
+        user.press("Create topic")
+        user.text("dialog[open]")
+        user.run("history.back(); await until(() => !document.querySelector('dialog'))")
+        user.text("header .dot.good")
+        for node in cluster.nodes:
+            cluster.kill(node)
+        user.text("header .dot.bad")
+
+
+def test_a_copy_keeps_its_lite_topic_or_priority(cluster, tmp_path):
+    kinds = {"chat": ({"lite": True}, {"lite_topic": "a"}), "tickets": ({"priority": True}, {"priority": 0})}
+    with (
+        blocking.connect(cluster.namesrv_address) as mq,
+        visit(tmp_path, "console", "-n", cluster.namesrv_address) as user,
+    ):
+        for topic, (kind, options) in kinds.items():
+            mq.admin.create_topic(topic, queues=2, **kind)
+            sent = mq.send(topic, "tea", keys=["k"], **options)
+            user.go(f"messages?topic={topic}&id={sent.id}")
+            user.press("Send a copy")
+            user.confirm()
+            found = mq.admin.find(topic, "k")
+            marks = [(each.lite_topic, each.all_properties.get(PRIORITY)) for each in found]
+            assert marks == 2 * [("a", None) if topic == "chat" else (None, "0")]
 
 
 def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):

@@ -17,7 +17,7 @@ from trimq.console.bodies import IN_LIST, IN_PAGE, shown_body
 from trimq.console.traffic import Traffic
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, check_topic, is_derived
-from trimq.message.properties import DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
+from trimq.message.properties import DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE, priority_of
 from trimq.message.retry import REASON_MAX
 from trimq.message.trace import TRACE_TOPIC, Step
 
@@ -79,6 +79,8 @@ class MessagePages:
             "properties": message.all_properties,
             "user_properties": dict(message.properties),
             "order_key": message.order_key,
+            "lite_topic": message.lite_topic,
+            "priority": priority_of(message.all_properties),
             "tracks": tracks,
             "steps": steps,
         }
@@ -144,6 +146,8 @@ class MessagePages:
             tag=arguments.get("tag") or None,
             keys=arguments.get("keys", "").split(),
             order_key=arguments.get("order_key") or None,
+            lite_topic=arguments.get("lite_topic") or None,
+            priority=integer(arguments, "priority", 0, (1 << 31) - 1) if arguments.get("priority") else None,
             delay=_delay(arguments["delay"]) if arguments.get("delay") else None,
             properties=_properties(arguments.get("properties", "")),
         )

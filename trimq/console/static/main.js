@@ -1,6 +1,6 @@
 // The layout and router. The URL selects a page, and the page lists the feeds that it needs.
 
-import { close, dialog, dialogs } from './dialog.js';
+import { dialog, dialogs } from './dialog.js';
 import { draw, h } from './dom.js';
 import { line, logIn, logOut, open, watch } from './live.js';
 import { chip, field, frame, go, heading, input, link, note, toast } from './parts.js';
@@ -61,7 +61,7 @@ const follow = (readings, name, feed) =>
 function turn() {
   const before = at;
   at = read();
-  if (dialogs.now) close();
+  dialogs.now = null; // close() would draw the new page with the old page's data
   const feed = page().feed(at);
   const same = before.page === at.page && before.name === at.name && feed[0] === shown.feed;
   shown = same ? { ...shown, old: true } : { data: null, error: '', received: 0, feed: feed[0] };
@@ -179,15 +179,25 @@ function login() {
     h('button.main', { type: 'submit' }, t('Log in')));
 }
 
+// An error in one part must not stop the drawing, or the header would keep showing an old status.
+function guarded(part) {
+  try {
+    return part();
+  } catch (error) {
+    console.error(error);
+    return note('bad', t('This page cannot be shown: {reason}', { reason: error.message }));
+  }
+}
+
 function paint() {
   const visible = toast.until > Date.now();
   draw(document.body,
     top(),
     navigation(),
-    h('main', { id: 'content', key: `${at.page}/${at.name}`, tabindex: -1, class: shown.old ? 'old' : null }, content()),
-    line.state === 'open' ? terminal() : null,
+    h('main', { id: 'content', key: `${at.page}/${at.name}`, tabindex: -1, class: shown.old ? 'old' : null }, guarded(content)),
+    line.state === 'open' ? guarded(terminal) : null,
     h('div.toast', { key: 'toast', role: 'status', class: visible ? 'visible' : null }, visible ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
-    dialog());
+    guarded(dialog));
   const modal = document.querySelector('dialog');
   if (modal && !modal.open) modal.showModal();
 }

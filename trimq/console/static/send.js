@@ -29,6 +29,8 @@ export function sendDialog(topic = '', from = {}) {
       h('div.pair', {},
         field(t('Delay'), input('delay', { type: 'number', min: 0, step: 'any' }), t('In seconds. Leave empty to deliver now.')),
         field(t('Order key'), input('order_key', { value: from.order_key ?? '' }), t('Messages with the same key keep their order.'))),
+      from.lite_topic ? field(t('Lite topic'), input('lite_topic', { value: from.lite_topic })) : null,
+      Number.isInteger(from.priority) ? field(t('Priority'), input('priority', { type: 'number', min: 0, value: from.priority })) : null,
       field(t('Properties'), h('textarea', { name: 'properties', rows: 2, spellcheck: 'false', placeholder: 'NAME=VALUE', value: properties }), t('One per line.')),
     ],
     run: async (form) => {
