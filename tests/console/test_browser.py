@@ -29,7 +29,6 @@ from tests.interop.apache import apache
 from tests.support.ports import free_port
 from tests.support.processes import local_cluster
 from trimq import blocking
-from trimq.message.properties import PRIORITY
 from trimq.testing import status
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
@@ -396,6 +395,25 @@ def test_the_header_shows_an_outage_after_going_back_from_a_dialog(cluster, tmp_
         user.text("header .dot.bad")
 
 
+def test_a_failure_is_reported_after_its_dialog_has_closed_and_old_rates_disappear(tmp_path):
+    with visit(tmp_path, "standalone", "--memory") as user:
+        user.go("topics")
+        user.press("Send a message")
+        user.fill(topic="orders", properties="no equals sign")
+        user.run(
+            "const { close } = await import('./dialog.js'); scope().querySelector('[type=submit]').click(); close()"
+        )
+        user.sees("NAME=VALUE")
+        user.text("header .rates")
+        user.run(  # one minute passes without a reading
+            "const { frame } = await import('./parts.js'), now = Date.now; Date.now = () => now() + 61000;"
+            "frame.redraw(); window.header = document.querySelector('header').innerText; Date.now = now"
+        )
+        header = user.run("return window.header")
+        assert "Health is unknown" in header
+        assert "produced/s" not in header
+
+
 def test_a_copy_keeps_its_lite_topic_or_priority(cluster, tmp_path):
     kinds = {"chat": ({"lite": True}, {"lite_topic": "a"}), "tickets": ({"priority": True}, {"priority": 0})}
     with (
@@ -409,8 +427,8 @@ def test_a_copy_keeps_its_lite_topic_or_priority(cluster, tmp_path):
             user.press("Send a copy")
             user.confirm()
             found = mq.admin.find(topic, "k")
-            marks = [(each.lite_topic, each.all_properties.get(PRIORITY)) for each in found]
-            assert marks == 2 * [("a", None) if topic == "chat" else (None, "0")]
+            marks = [(each.lite_topic, each.priority) for each in found]
+            assert marks == 2 * [("a", None) if topic == "chat" else (None, 0)]
 
 
 def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):

@@ -17,7 +17,7 @@ from trimq.console.bodies import IN_LIST, IN_PAGE, shown_body
 from trimq.console.traffic import Traffic
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, check_topic, is_derived
-from trimq.message.properties import DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE, priority_of
+from trimq.message.properties import DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
 from trimq.message.retry import REASON_MAX
 from trimq.message.trace import TRACE_TOPIC, Step
 
@@ -80,7 +80,7 @@ class MessagePages:
             "user_properties": dict(message.properties),
             "order_key": message.order_key,
             "lite_topic": message.lite_topic,
-            "priority": priority_of(message.all_properties),
+            "priority": message.priority,
             "tracks": tracks,
             "steps": steps,
         }

@@ -32,7 +32,8 @@ export function dialog() {
       await now.run(form, now);
       if (dialogs.now === now) close();
     } catch (error) {
-      now.error = error.message;
+      if (dialogs.now === now) now.error = error.message;
+      else notify(error.message);
     }
     now.busy = false;
     frame.redraw();

@@ -34,7 +34,7 @@ const ICONS = {
   settings: 'M2 4.5h12M2 11.5h12M5.5 2v5M10.5 9v5',
 };
 const LATE = 3;
-const HEALTH_MAX_AGE_MS = 60_000;
+const MAX_AGE_MS = 60_000;
 const THEMES = ['', 'light', 'dark'];
 
 let at = { page: 'cluster', name: '', all: {} };
@@ -83,8 +83,9 @@ function turn() {
   paint();
 }
 
-// Findings that are out of date count as unknown.
-const checked = () => (common.health && Date.now() - common.health.received > HEALTH_MAX_AGE_MS ? null : common.health);
+// A reading that is out of date counts as unknown.
+const current = (reading) => (reading && Date.now() - reading.received > MAX_AGE_MS ? null : reading);
+const checked = () => current(common.health);
 
 function terminal() {
   const command = page().command(at, shown.data);
@@ -103,7 +104,7 @@ function state() {
 }
 
 function rates() {
-  const { produced = null, consumed } = common.traffic ?? {};
+  const { produced = null, consumed } = current(common.traffic) ?? {};
   if (produced === null || line.state !== 'open') return null;
   return h('div.rates', {}, h('span.in', {}, rate(produced)), h('small', {}, ` ${t('produced/s')} `), h('span.out', {}, rate(consumed)), h('small', {}, ` ${t('consumed/s')}`));
 }
