@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import time
@@ -48,7 +49,7 @@ def visit(home: Path, *command: str) -> Iterator[Visitor]:
             address = next(line.split()[1] for line in process.stdout if line.startswith("console:"))
             with chromium.open_browser(home, free_port()) as browser:
                 browser.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(home))
-                yield (visitor := Visitor(browser, address))
+                yield (visitor := Visitor(browser, address, process))
                 flaws = visitor.flaws + browser.complaints()
                 assert not flaws, "\n".join(flaws)
         except chromium.Unavailable as error:
@@ -412,6 +413,20 @@ def test_a_failure_is_reported_after_its_dialog_has_closed_and_old_rates_disappe
         header = user.run("return window.header")
         assert "Health is unknown" in header
         assert "produced/s" not in header
+
+
+def test_health_is_unknown_while_the_console_hangs(tmp_path):
+    with visit(tmp_path, "standalone", "--memory") as user:
+        user.text("header .dot.good")
+        user.console.send_signal(signal.SIGSTOP)
+        try:
+            assert "Health is unknown" in user.text("header .state:has(.dot.warn)")
+            age_s = re.fullmatch(r"updated (.+) s ago", user.text("footer small"))[1]
+            assert float(age_s) < 40, "a reading would expire anyway after a minute"
+            user.inspect("hung")
+        finally:
+            user.console.send_signal(signal.SIGCONT)
+        user.text("header .dot.good")
 
 
 def test_a_copy_keeps_its_lite_topic_or_priority(cluster, tmp_path):

@@ -49,7 +49,8 @@ def checker() -> str:
 class Visitor:
     """A console user. Each step waits until the page is ready for it, and `flaws` collects what `inspect` finds."""
 
-    def __init__(self, browser: Browser, address: str) -> None:
+    def __init__(self, browser: Browser, address: str, console: subprocess.Popen[str]) -> None:
+        self.console = console
         self.browser = browser
         self.address = address
         self.flaws: list[str] = []

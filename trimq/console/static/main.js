@@ -35,6 +35,7 @@ const ICONS = {
 };
 const LATE = 3;
 const MAX_AGE_MS = 60_000;
+const SILENCE_MS = 10_000; // the console sends a pulse every 3 s
 const THEMES = ['', 'light', 'dark'];
 
 let at = { page: 'cluster', name: '', all: {} };
@@ -55,6 +56,7 @@ const page = () => PAGES[at.page] ?? HIDDEN[at.page];
 const follow = (readings, name, feed) =>
   watch(...feed, ({ data }) => {
     readings[name] = data ? { ...data, received: Date.now() } : null;
+    if (name === 'pulse') expectPulse();
     paintSoon();
   });
 
@@ -86,6 +88,13 @@ function turn() {
 // A reading that is out of date counts as unknown.
 const current = (reading) => (reading && Date.now() - reading.received > MAX_AGE_MS ? null : reading);
 const checked = () => current(common.health);
+
+// A console that hangs keeps its connection open, but observes nothing.
+let silence = 0;
+function expectPulse() {
+  clearTimeout(silence);
+  silence = setTimeout(() => Object.assign(common, { health: null, traffic: null }), SILENCE_MS);
+}
 
 function terminal() {
   const command = page().command(at, shown.data);
