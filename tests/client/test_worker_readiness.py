@@ -116,3 +116,19 @@ def test_any_owner_of_a_logical_topic_makes_a_worker_ready(owners, is_paused):
             assert await problem_of(own, "orders")
 
     scenario()
+
+
+@in_cluster()
+async def test_a_removed_replica_group_is_no_outage_after_a_name_server_restarts(cluster, mq):
+    await mq.admin.create_topic("orders", queues=1, groups=["broker-b"])
+    async with cluster.connect() as own, own.pop("orders", group="g"):
+        await trio.sleep(5)
+        await restart_with(cluster.sim, "broker-a")
+        await trio.sleep(40)
+        assert await problem_of(own, "orders")
+        await mq.admin.remove_replica_group("broker-b", force=True)
+        await trio.sleep(10)
+        assert await problem_of(own, "orders") == ""
+        await cluster.sim.restart_name_server()
+        await trio.sleep(40)
+        assert await problem_of(own, "orders") == ""

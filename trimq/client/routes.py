@@ -450,21 +450,18 @@ class NameServers:
             missing=True, removed=True, topic=queue.topic if queue.group == LOGICAL_GROUP else ""
         )
         info = await self._cluster(header)
-        has_leader = any(LEADER_ID in group.brokerAddrs for group in info.brokerAddrTable.values())
-        if not (has_leader and isinstance(info.removedGroups, list)):
-            return False  # this name server may not know which groups are down
         if queue.group != LOGICAL_GROUP:
-            return queue.group not in info.missing | info.brokerAddrTable
-        if info.missing or not all(LEADER_ID in group.brokerAddrs for group in info.brokerAddrTable.values()):
+            return info.is_gone(queue.group)
+        if not (info.knows_outages and info.is_complete):
             return False
         route = await self.route(queue.topic)
         return route is None or not route.owners
 
     async def is_deleted(self, topic: str, groups: Iterable[str]) -> bool:
-        """Return whether a topic has no route, although each of its former groups has a leader or is removed."""
+        """Return whether a topic has no route, although each of its former groups has a leader or is gone."""
         info = await self._cluster(ClusterInfoHeader(missing=True, removed=True))
         led = {name for name, group in info.brokerAddrTable.items() if LEADER_ID in group.brokerAddrs}
-        return {*groups} <= {*led, *(info.removedGroups or ())} and await self.route(topic) is None
+        return all(map(info.is_gone, {*groups} - led)) and await self.route(topic) is None
 
     async def require_all(self, topic: str = "") -> None:
         """Raise `NoRoute` if a replica group (that had this topic) is down, since routes then lack its queues."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import anyio
@@ -23,23 +24,37 @@ PROBE_S: Final = 3.0
 
 async def problem_of(client: Client, topic: str) -> str:
     """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist, needs no reads."""
-    is_pattern = "*" in topic
-    route = None if is_pattern else client.instance.routes.known(topic)
+    if "*" in topic:
+        return await _ask_name_server(_problem_of_pattern(client))
+    routes = client.instance.routes
+    route = routes.known(topic)
     queues = () if route is None else _queues_to_probe(route)
-    problem = await _problem_of_queues(client, queues)
-    if queues and not problem:
-        return ""
-    namesrv, owners = client.instance.namesrv, map(client.instance.routes.owner, queues)
+    if not queues:
+        return await _ask_name_server(_problem_without_route(client, topic))
+    if problem := await _problem_of_queues(client, queues):
+        with anyio.move_on_after(PROBE_S), suppress(TrimqError):  # a cached route outlives its topic
+            if await client.instance.namesrv.is_deleted(topic, map(routes.owner, queues)):
+                return await _problem_without_route(client, topic)
+    return problem
+
+
+async def _ask_name_server(check: Awaitable[str]) -> str:
     try:
         with anyio.fail_after(PROBE_S):
-            if problem and not await namesrv.is_deleted(topic, owners):  # a cached route outlives its topic
-                return problem
-            cluster = await namesrv.cluster("" if is_pattern else topic)
+            return await check
     except (TrimqError, TimeoutError) as error:
-        return problem or str(error) or "no name server responds"
-    # A pattern finds its topics by asking every leader.
-    is_known = cluster.is_complete if is_pattern else cluster.leader_count > 0 and not cluster.missing
-    return "" if is_known else problem or _problem_of_cluster(cluster)
+        return str(error) or "no name server responds"
+
+
+async def _problem_of_pattern(client: Client) -> str:
+    """A pattern finds its topics by asking every leader."""
+    cluster = await client.instance.namesrv.cluster()
+    return "" if cluster.is_complete else _problem_of_cluster(cluster)
+
+
+async def _problem_without_route(client: Client, topic: str) -> str:
+    cluster = await client.instance.namesrv.cluster(topic)
+    return "" if cluster.leader_count > 0 and not cluster.missing else _problem_of_cluster(cluster)
 
 
 def _queues_to_probe(route: Route) -> Sequence[Queue]:

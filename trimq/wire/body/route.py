@@ -152,6 +152,15 @@ class ClusterInfo(Body, frozen=True, kw_only=True):
         """Whether every known replica group has a leader. If not, the name server may be cut off from some brokers."""
         return 0 < self.leader_count == len(self.brokerAddrTable) + len(self.missing)
 
+    @property
+    def knows_outages(self) -> bool:
+        """Whether the name server lists the groups that are down. After a restart, it learns them from a leader."""
+        return self.leader_count > 0 and isinstance(self.removedGroups, list)
+
+    def is_gone(self, group: str) -> bool:
+        """Return whether a replica group is known to be neither running nor down."""
+        return self.knows_outages and group not in self.brokerAddrTable and group not in self.missing
+
 
 class TopicList(Body, frozen=True, kw_only=True):
     brokerAddr: Optional[str] = UNSET
