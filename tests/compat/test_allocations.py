@@ -127,6 +127,11 @@ def test_a_non_member_gets_nothing_and_every_queue_has_one_owner() -> None:
             assert sorted(owned) == given.queues
 
 
+def test_a_fixed_list_may_hold_queues_and_tuples() -> None:
+    queues = [Queue("t", "b", number) for number in range(3)]
+    assert ByConfig([queues[0], ("t", "b", 2), Queue("t", "b", 3)]).allocate(queues, ["m"], "m") == queues[::2]
+
+
 def test_an_unknown_machine_room_is_a_clear_error() -> None:
     nearby = MachineRoomNearby(lambda queue: "", lambda member: "east")
     with pytest.raises(BadRequest, match="cannot determine the machine room"):

@@ -107,8 +107,8 @@ class ByConfig:
     The application must ensure that each queue has exactly one reader.
     """
 
-    queues: Sequence[tuple[str, str, int]]
-    """The queues, as (topic, replica group, queue id) tuples."""
+    queues: Sequence[QueueLike | tuple[str, str, int]]
+    """The queues, as `Queue` objects or (topic, replica group, queue id) tuples."""
 
     @property
     def name(self) -> str:
@@ -116,8 +116,12 @@ class ByConfig:
 
     def allocate(self, queues: Sequence[Q], members: Sequence[str], me: str) -> Sequence[Q]:
         # Java returns its list unfiltered, but it never reads a queue that does not exist either.
-        known = {(queue.topic, queue.group, queue.id): queue for queue in queues}
-        return [known[each] for each in self.queues if each in known]
+        known = {_identity(queue): queue for queue in queues}
+        return [known[wanted] for wanted in map(_identity, self.queues) if wanted in known]
+
+
+def _identity(queue: QueueLike | tuple[str, str, int]) -> tuple[str, str, int]:
+    return queue if isinstance(queue, tuple) else (queue.topic, queue.group, queue.id)
 
 
 @dataclass(frozen=True, slots=True)
