@@ -50,6 +50,7 @@ from broker.topics.keys import mark_old_topics
 from broker.topics.mapping_forms import any_mapped
 from trimq.errors import TrimqError
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.address_page import REFRESH_S
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import topic_kind
@@ -133,6 +134,23 @@ class SystemTopics(Component):
     @leader_task
     async def create(self) -> None:
         await create_system_topics(self._config, self._admission)
+        for problem in self._overridden():
+            log.warning("a setting is not in effect", extra={"group": self._config.broker_name, "problem": problem})
+
+    def _overridden(self) -> Iterator[str]:
+        """Describe each key that its topic contradicts. The keys only set the permission that a topic starts with."""
+        config = self._config
+        keys = {  # for equal names, the later one counts, as in `_wanted`
+            config.cluster_name: ("clusterTopicEnable", config.cluster_topic),
+            config.broker_name: ("brokerTopicEnable", config.broker_topic),
+        }
+        for name, (key, is_enabled) in keys.items():
+            topic = self._admission.view.tables.topics.get(name.encode())
+            if topic is not None and bool(topic.perm & (PERM_READ | PERM_WRITE)) != is_enabled:
+                yield (
+                    f"{key} is {str(is_enabled).lower()}, but topic {name} exists with permission {topic.perm}: "
+                    "update the file, or the topic's permission"
+                )
 
 
 async def create_system_topics(config: BrokerConfig, admission: Admission) -> None:

@@ -59,6 +59,22 @@ async def test_it_becomes_ready_without_its_optional_topics(tmp_path):
                 await mq.send("orders", b"lamp")
 
 
+@pytest.mark.trio
+async def test_a_key_that_its_existing_topic_contradicts_gets_a_warning(tmp_path, caplog):
+    async def problems_with(keys):
+        caplog.clear()
+        (tmp_path / "broker.conf").write_text("\n".join(f"listenPort=0 brokerName=dev {keys}".split()))
+        async with open_servers(tmp_path / "store", 0, standalone_config(tmp_path / "broker.conf")):
+            pass
+        return [record.problem.split(",")[0] for record in caplog.records if record.msg == "a setting is not in effect"]
+
+    assert await problems_with("brokerTopicEnable=false") == []
+    assert await problems_with("clusterTopicEnable=false") == [
+        "clusterTopicEnable is false",
+        "brokerTopicEnable is true",
+    ]
+
+
 @pytest.mark.slow
 def test_accounts_tls_and_metrics(tmp_path):
     assert CliRunner().invoke(main, ["certs", str(tmp_path), "127.0.0.1"]).exit_code == 0
