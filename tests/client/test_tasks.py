@@ -1004,3 +1004,18 @@ def test_the_extra_fields_of_a_model_are_validated_too(value):
     assert b'"json":[1]' in record.message(Event(name="paid", json=[1])).body
     with pytest.raises(BadRequest):
         record.message(Event(name="paid", more=value))
+
+
+@in_cluster(groups=1)
+async def test_a_handler_may_declare_its_message_as_a_task_does(cluster, mq):
+    app, seen = App(cluster.connect), []
+
+    @app.on("orders", group="g")
+    async def handle(body: str, message: Received = injected) -> None:
+        seen.append((body, message.id))
+
+    await mq.admin.create_topic("orders", queues=1)
+    async with app.open():
+        receipt = await mq.send("orders", "tea")
+        await trio.sleep(5)
+    assert seen == [("tea", receipt.id)]

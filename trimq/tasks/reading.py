@@ -38,7 +38,8 @@ class ArgumentReader:
         for name, parameter in inspect.signature(function).parameters.items():
             if name in bound or parameter.kind is parameter.VAR_KEYWORD:
                 continue
-            read = self._read_of(name, hints.get(name, Received), is_injected=parameter.default is injected)
+            is_injected = parameter.default is injected and hints.get(name) is not Received
+            read = self._read_of(name, hints.get(name, Received), is_injected=is_injected)
             if parameter.kind is parameter.KEYWORD_ONLY:
                 self._named[name] = read
             else:
@@ -46,7 +47,7 @@ class ArgumentReader:
 
     def _read_of(self, name: str, kind: object, *, is_injected: bool) -> _Read:
         try:
-            if not is_injected:  # a type that a body can have means the body, as it did before there was injection
+            if not is_injected:  # a type that a body can have means the body, as it does in 0.3
                 read = _reader(kind)
                 return lambda message, _: read(message)
         except (BadRequest, TypeError):
