@@ -67,7 +67,9 @@ def _summary(info: TopicInfo) -> dict[str, Any]:
 def _retention(info: TopicInfo) -> str:
     if info.retention.until_done:
         return "until done"
-    age, queue_size = info.retention.age, info.retention.queue_size
+    age, queue_size = (None if limit == "-1" else limit for limit in (info.retention.age, info.retention.queue_size))
+    if age and age.isdigit():  # RocketMQ's tools give hours
+        age += "h"
     return ", ".join(filter(None, [age, queue_size and f"{queue_size} per queue"])) or "default"
 
 
