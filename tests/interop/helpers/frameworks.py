@@ -36,7 +36,7 @@ def postgres(tmp_path: Path) -> Iterator[str]:
     if os.geteuid() == 0:
         shutil.chown(data, "nobody")
         for folder in (tmp_path, *list(tmp_path.parents)[:2]):
-            folder.chmod(0o755)
+            folder.chmod(folder.stat().st_mode | 0o011)
         user = {"user": "nobody"}
     subprocess.run(["initdb", "-D", data, "-U", "shop", "-A", "trust"], check=True, stdout=subprocess.DEVNULL, **user)
     command = ["postgres", "-D", data, "-p", str(port), "-h", "127.0.0.1", "-k", ""]
