@@ -94,7 +94,7 @@ class ProducerOptions:
         idempotent: Deduplicate the producer's internal retries. Requires trimq brokers.
         compress_over: Compress bodies of at least this many bytes.
         compression: The compression algorithm. lz4 and zstd need the package extra `compression`, and RocketMQ
-            consumers before version 5 cannot read them.
+            consumers before version 4.9.4 cannot read them.
         max_in_flight: Backpressure limit. `send` blocks while this many messages are unacknowledged.
         auto_batch: Batch the messages that accumulate while a request is in flight.
         check: The callback that returns the `Outcome` of a transaction of this group when a broker queries it (see
