@@ -48,6 +48,7 @@ async def test_topics(monkeypatch, autojump_clock):
             ("topic retention N --age off", "age 2d - off"),
             ("admin updateTopic -t R -a +reserve.time=5,+reserve.bytes=-1", "R"),
             ("topic show R", "retention 5h brokers"),
+            ("topic delete R --yes", "deleted"),
             ("topic retention N", "broker-a off 1MiB"),
             ("topic create K --compacted -q 1", "created"),
             ("topic spread L -q 2 --dry-run", "2 to create"),
