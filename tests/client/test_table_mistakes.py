@@ -3,6 +3,7 @@
 import pytest
 
 from tests.client.helpers.clusters import in_cluster
+from tests.client.helpers.outages import restart_with
 from trimq.errors import BadRequest, NoRoute
 
 
@@ -21,3 +22,17 @@ def test_a_table_asks_for_a_compacted_topic(caplog):
 
     scenario()
     assert [each.topic for each in caplog.records if "not compacted" in each.getMessage()] == ["t"]
+
+
+@in_cluster()
+async def test_a_topic_whose_only_replica_group_is_down_is_not_reported_as_missing(cluster, mq):
+    await mq.admin.create_topic("prices", compacted=True, groups=["broker-b"])
+    await restart_with(cluster.sim, "broker-a")
+    async with cluster.connect() as own, own.pull() as reader:
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            async with own.table("prices"):
+                pass
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await reader.queues("prices")
+        with pytest.raises(NoRoute, match="does not exist"):
+            await reader.queues("other")

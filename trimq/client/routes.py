@@ -575,7 +575,7 @@ class Routes:
     async def route(self, topic: str) -> Route:
         """Return the route of an existing topic, waiting briefly in case it was just created.
 
-        Raises `NoRoute` if the topic does not exist or no name server responds.
+        Raises `NoRoute` if the topic does not exist, its replica groups are down, or no name server responds.
         """
         patience = anyio.current_time() + ROUTE_MISSING_S
         backoff = Backoff(self._rng)
@@ -587,6 +587,7 @@ class Routes:
             await anyio.sleep(backoff.next_s())
             route = await self.refresh(topic)
         if route is None:
+            await self._namesrv.require_all(topic)
             raise NoRoute(f"topic {topic!r} does not exist on any broker", advice=CREATE_OR_SEND)
         return route
 
