@@ -36,6 +36,7 @@ from broker.store.fs import open_file_system
 from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.platform import boot_id, resident_bytes
+from trimq.remoting.listening import Descriptors
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.typed_values import address_list
 from trimq.version import full_version
@@ -123,6 +124,7 @@ def system_env(seed: str | None = None, replicas: int = 1) -> Env:
         open_fs=open_file_system,
         seed=seed or f"{random.SystemRandom().getrandbits(128):032x}",
         connections_max=max(1, connection_limit() // replicas),
+        descriptors=Descriptors(connection_limit(most=sys.maxsize)),
         pid=os.getpid(),
         version=full_version(),
         boot_id=boot_id(),

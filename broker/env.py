@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from broker.object_stores import object_store
+from trimq.remoting.listening import Descriptors
 from trimq.version import VERSION
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ class Env:
     """
     connections_max: int = 10_000
     """The maximum number of client connections per replica, derived from the file descriptor limit."""
+    descriptors: Descriptors = field(default_factory=Descriptors)
+    """Limits the connections of all replicas together, including those that are added at run time."""
     boot_id: str = ""
     """Changes when the machine reboots, after which unsynced writes may be lost. Empty if unknown."""
     memory_bytes: int = 4 << 30

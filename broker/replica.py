@@ -169,7 +169,9 @@ async def open_replica(
         if tls is not None and tls.certificate:
             tls.context()  # fail startup if the certificate files are unusable
         grpc = GrpcClients(isolate_namespaces=config.isolate_namespaces)
-        server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
+        server = RemotingServer(
+            front, limits=limits, tls=tls, grpc=grpc, screen=front.screen, descriptors=env.descriptors
+        )
         gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)
         port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))
         opened = await open_listeners(listeners, gated, server, config, port)

@@ -13,6 +13,7 @@ from tests.remoting.helpers.server import KIB, Echo, read_frames, request, servi
 from tests.support.network import MemoryStream, pipe
 from trimq.remoting import gateway
 from trimq.remoting.gateway import HANDSHAKE_S
+from trimq.remoting.listening import Descriptors
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import MAX_HEADER_BYTES, Command, encode
@@ -109,6 +110,19 @@ async def test_connections_over_the_total_or_per_address_limit_get_a_reason(
         await trio.sleep(60)
         await hosts.request("10.0.0.8")
         assert vars(caplog.records[-1])["left_out_before"] == 1000
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_servers_of_a_process_share_its_descriptors(autojump_clock: object) -> None:
+    async with trio.open_nursery() as nursery:
+        descriptors = Descriptors(2)
+        first, second = (Hosts(RemotingServer(Echo(), descriptors=descriptors), nursery) for _ in range(2))
+        clients = [await hosts.request("10.0.0.7") for hosts in (first, second, second)]
+        assert [response.code for _, response in clients] == [0, 0, ResponseCode.SYSTEM_BUSY]
+        assert "open files" in clients[2][1].remark
+        await clients[0][0].aclose()
+        await trio.testing.wait_all_tasks_blocked()
+        assert (await second.request("10.0.0.7"))[1].code == 0
         nursery.cancel_scope.cancel()
 
 

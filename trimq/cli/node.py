@@ -86,5 +86,6 @@ async def _with_name_server(env: Env) -> AsyncIterator[Env]:
             why = explain(first_cause(errors), config)
         if why:
             raise StartError(f"name server: {why}")
+        env.descriptors.free -= shared
         yield replace(env, connections_max=max(1, env.connections_max * shared // alone))
         nursery.cancel_scope.cancel()

@@ -16,6 +16,7 @@ to another machine.
 from __future__ import annotations
 
 import ipaddress
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +30,7 @@ __all__ = [
     "BACKPRESSURE_BYTES",
     "BY_PROXY",
     "BY_WEBSOCKET",
+    "Descriptors",
     "ServerLimits",
     "host_of",
     "is_local",
@@ -46,6 +48,13 @@ BY_WEBSOCKET = "ws://"
 """The prefix of the local address of a WebSocket connection."""
 BY_PROXY = "proxy://"
 """The prefix of the local address of a connection through a load balancer (`trimq.remoting.proxy_protocol`)."""
+
+
+@dataclass(slots=True)
+class Descriptors:
+    """The file descriptors that are left for clients. Servers that share a process share one."""
+
+    free: int = sys.maxsize
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
