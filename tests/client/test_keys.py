@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from broker.metadata.row_kinds import HIGHEST_OLD_TOPIC
+from tests.client.helpers.clusters import in_cluster
+from tests.client.helpers.outages import restart_with
 from trimq import Message
 from trimq.admin.new_topic import new_topic
 from trimq.errors import BadRequest
@@ -91,3 +93,20 @@ async def test_a_broker_does_not_join_a_compacted_topic_with_messages(sim: Simul
         header = CreateTopicHeader(topic="prices", read_queue_nums=2, write_queue_nums=2, perm=6, attributes=attributes)
         response = await mq.instance.call(B, Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=header.to_ext()))
         assert f"its keys in {A} must stay" in response.remark
+
+
+@in_cluster()
+async def test_sends_with_an_idempotency_key_move_no_order_key_in_a_long_outage(cluster, mq):
+    async def queues():
+        return {key: (await mq.send("t", "x", order_key=key)).queue for key in KEYS}
+
+    before = await queues()
+    key_at = {queue.group: key for key, queue in before.items()}
+    for key in KEYS:
+        await mq.send("t", "x", order_key=key, idempotency_key=key)
+    await restart_with(cluster.sim, A)
+    await trio.sleep(130)
+    await mq.send("t", "x", order_key=key_at[A], idempotency_key="during")
+    await restart_with(cluster.sim, A, B)
+    await mq.send("t", "x", order_key=key_at[B], idempotency_key="after")
+    assert await queues() == before

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
+from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SECRET, Setup
 from trimq import Message, outbox
 from trimq.admin.accounts import rights_of
@@ -233,5 +234,24 @@ def test_the_first_row_with_an_idempotency_key_is_the_one_stored(tmp_path):
                 await trio.sleep(20)
             assert not outbox.pending(db)
         assert sorted(number for queue in await by_queue(mq, "pay") for number in queue) == list(range(0, 40, 4))
+
+    scenario()
+
+
+def test_rows_behind_one_with_an_idempotency_key_keep_their_queue_through_a_long_outage(tmp_path):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        key_at = {(await mq.send("t", "0", order_key=key, idempotency_key=key)).queue.group: key for key in "abcdefgh"}
+        async with outbox.open_relay(mq, path := tmp_path / "db") as relay, trio.open_nursery() as nursery:
+            put(path, [1], "t", every=2, order_key=key_at["broker-b"])
+            await relay.drain()
+            await restart_with(cluster.sim, "broker-a")
+            put(path, range(2, 8), "t", every=2, order_key=key_at["broker-b"])
+            nursery.start_soon(relay.run)
+            await trio.sleep(2 * KEYED_S + 10)
+            await restart_with(cluster.sim, "broker-a", "broker-b")
+            await trio.sleep(40)
+            nursery.cancel_scope.cancel()
+        assert [[*filter(None, numbers)] for numbers in await by_queue(mq, "t") if any(numbers)] == [[*range(1, 8)]]
 
     scenario()

@@ -7,7 +7,7 @@ topic's placement, which the brokers confirm or correct (`broker.cluster.idempot
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
 import anyio
@@ -31,6 +31,9 @@ from trimq.wire.reasons import Reason, reason_of, rejects_message
 
 __all__ = ["OnceSender", "check_key", "idempotency_key_of"]
 
+RETURN_WAIT_S = 0.2
+"""How long a stored message's receipt may wait for the route of a replica group that has returned."""
+
 _STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.READ_ONLY)
 
 
@@ -50,7 +53,7 @@ def idempotency_key_of(messages: Sequence[Message]) -> str | None:
 def _placement_of(route: Route | None, partitioner: Partitioner) -> Placement:
     if route is not None and route.owners:
         return Placement(owners=route.owners)
-    counts = {queue.group: queue.id + 1 for queue in partitioner.for_keys()}
+    counts = {queue.group: queue.id + 1 for queue in partitioner.peek_for_keys()}
     return Placement(groups=tuple(sorted(counts.items())))
 
 
@@ -147,6 +150,7 @@ class OnceSender:
                     self._corrected.pop(head.topic, None)  # the group may have been deleted, which only others know
                 raise
             if response.code in STORED_CODES:
+                await self._note_return(head.topic, group)
                 return response
             if response.code == ResponseCode.NOT_LEADER_FOR_QUEUE and response.body:
                 self._corrected[head.topic] = suggested, Placement.from_json(response.body)
@@ -165,6 +169,13 @@ class OnceSender:
             if anyio.current_time() + (pause := backoff.next_s()) >= deadline:
                 raise SendUnknown(f"message {head.id}: the queues of {head.topic} keep changing", id=head.id)
             await anyio.sleep(pause)
+
+    async def _note_return(self, topic: str, group: str) -> None:
+        """Refresh a route that has this replica group as down, or the next plain send would move its order keys."""
+        route = self._instance.routes.known(topic)
+        if route is not None and group in route.down:
+            with anyio.move_on_after(RETURN_WAIT_S), suppress(TrimqError):
+                await self._instance.routes.refresh(topic)
 
     def _choose(
         self, placement: Placement, partitioner: Partitioner, message: Message, given: Queue | None

@@ -127,7 +127,7 @@ class Partitioner:
 
     @property
     def key_groups(self) -> set[str]:
-        return {queue.group for queue in self.for_keys()}
+        return {queue.group for queue in self.peek_for_keys()}
 
     @property
     def logical(self) -> bool:
@@ -135,7 +135,7 @@ class Partitioner:
 
     def has(self, queue: Queue) -> bool:
         """Return whether messages may still be placed in this queue."""
-        return queue in self.sorted or queue in self.for_keys()
+        return queue in self.sorted or queue in self.peek_for_keys()
 
     def stop_waiting_for(self, missing: Collection[Queue]) -> None:
         """Remap keys now if they were waiting for queues that the broker has reported as nonexistent."""
@@ -200,9 +200,17 @@ class Partitioner:
         return pick_by_key(queues, message.order_key or message.topic)
 
     def for_keys(self) -> tuple[Queue, ...]:
-        if self.keyed_until and anyio.current_time() >= self.keyed_until and set(self.missing).isdisjoint(self.keyed):
+        """Return the queues for a key that is placed now. If the keys are due to move, this moves them."""
+        if self.keyed_until and self._is_move_due():
             self.keyed, self.keyed_until = self.sorted, 0.0
         return self.keyed
+
+    def peek_for_keys(self) -> tuple[Queue, ...]:
+        """Like `for_keys`, without the move, which is unnecessary if a missing group returns before a key is placed."""
+        return self.sorted if self.keyed_until and self._is_move_due() else self.keyed
+
+    def _is_move_due(self) -> bool:
+        return anyio.current_time() >= self.keyed_until and set(self.missing).isdisjoint(self.keyed)
 
     def renewed(self, route: Route) -> Partitioner:
         """Return a partitioner for a new route.

@@ -345,17 +345,19 @@ class Relay:
         if queue.id in route.unowned:
             raise NoRoute(f"logical queue {queue.id} of topic {route.topic!r} is moving, or its replica group is down")
 
-    def _key_queues(self, route: Route) -> Sequence[Queue]:
+    def _key_queues(self, route: Route, row: Row) -> Sequence[Queue]:
         """Return the queues onto which the producer maps keys, since it sends the rows that have an idempotency key.
 
         For a topic that did not exist at first, it has only guessed them.
         """
         partitioner = self._partitioners.known.get(route.topic)
-        return route.key_queues if partitioner is None or partitioner.provisional_until else partitioner.for_keys()
+        if partitioner is None or partitioner.provisional_until:
+            return route.key_queues
+        return partitioner.for_keys() if row.message.idempotency_key is None else partitioner.peek_for_keys()
 
     def _target(self, route: Route, row: Row) -> Queue:
         if key := queue_key(row.message, route.sys_flag):
-            return pick_by_key(self._key_queues(route), key)
+            return pick_by_key(self._key_queues(route, row), key)
         queues = route.write_queues
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
