@@ -53,6 +53,7 @@ EFFECTIVE_VALUES = {"brokerId": "0 to 255", "maxMessageSize": "1 to 4MiB"}
 """Where the broker's behaviour differs from the field's default, or from the range that its parser accepts."""
 
 FORMED = {
+    *("brokerClusterName", "brokerName"),
     *("mappedFileSizeCommitLog", "timerRollSeconds", "dLegerPeers", "preferredLeaderId"),
     *("clusterTopicEnable", "brokerTopicEnable"),
 }
@@ -70,7 +71,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "nodeProcess": "the files of a node or broker with different numbers run in [separate processes](deployment.md#use-several-cores)",
         "listenPort": "the client port, from which the other ports are derived. 0 picks a free one, and 1 is refused",
         "bindAddress": "the address to listen on",
-        "brokerIP1": "the address advertised to clients: a host, or `host:port` if NAT maps the port. Defaults to the local address from which this host reaches its name server",
+        "brokerIP1": "the address advertised to clients: a host, or `host:port` if NAT maps the port. Defaults to a specific `bindAddress`, or else the local address from which this host reaches its name server",
         "haListenPort": "master and slaves: the replication port; 0 means `listenPort` + 1",
         "brokerIP2": "the address advertised to other replicas. Defaults to `brokerIP1`",
         "metricsPort": "the port for HTTP `/metrics` and `/health`; 0 means `listenPort` + 8, and -1 disables it",
