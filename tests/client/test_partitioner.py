@@ -64,6 +64,15 @@ async def test_an_idle_producer_moves_no_key_for_a_group_that_has_returned(autoj
     assert chosen(short.renewed(route(a=4, b=4))) == chosen(whole())
 
 
+async def test_groups_that_return_one_by_one_move_keys_only_if_one_is_placed_between(autojump_clock: MockClock) -> None:
+    three = route(a=4, b=4, c=4)
+    short = Partitioner(three.write_queues, start=0).renewed(route(a=4))
+    await trio.sleep(KEYED_S + 1)
+    two = short.renewed(route(a=4, b=4))
+    assert chosen(two.renewed(three)) == chosen(Partitioner(three.write_queues, start=0))
+    assert chosen(two) == chosen(whole())
+
+
 async def test_a_group_that_takes_no_writes_any_more_loses_its_keys_at_once(autojump_clock: MockClock) -> None:
     """An operator removed its write permission, so sends to it would be refused indefinitely."""
     assert set(chosen(whole().renewed(route(a=4, b=(4, READ))))) == queues("broker-a", 4)

@@ -219,14 +219,15 @@ class Partitioner:
         """
         there = {LOGICAL_GROUP, *(self.groups if route.owners else ()), *(group.name for group in route.groups)}
         queues = route.write_queues
-        used = self.keyed if self.keyed == queues else self.for_keys()  # if no key has moved yet, none needs to
+        is_return = self.keyed == queues or set(self.sorted) < set(queues) < set(self.keyed)
+        used = self.keyed if is_return else self.for_keys()  # if no key has moved yet, none needs to
         keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
         if len(keyed) < len(used):  # the keys move anyway, and would move again for queues that were held back
             keyed = tuple(sorted({*keyed, *queues}))
         if pins_keys(route.sys_flag) and not set(queues) <= set(used):  # it gets new queues only when it is recreated
             keyed = tuple(sorted({*queues, *self.missing_in(route)}))
         until = anyio.current_time() + KEYED_S
-        if self.keyed_until and set(queues) <= set(self.sorted):
+        if self.keyed_until and (is_return or set(queues) <= set(self.sorted)):
             until = self.keyed_until  # no queue is new, so a missing group gets no extra time
         missing = self.missing_in(route)
         return Partitioner(
