@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, restart, stored
+from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SECRET, Setup
 from trimq import Message, SendStatus
 from trimq.admin.accounts import rights_of
@@ -312,3 +313,11 @@ def test_a_running_producer_maps_the_keys_of_a_recreated_compacted_topic_like_a_
                 assert running.queue == fresh.queue
 
     scenario()
+
+
+@in_cluster()
+async def test_a_drain_names_the_replica_group_that_is_down(cluster, mq):
+    await restart_with(cluster.sim, "broker-a")
+    for group, to in ("broker-b", ()), ("broker-a", ["broker-b"]):
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await mq.admin.drain_replica_group(group, to)

@@ -282,7 +282,10 @@ class Drain:
 
     @classmethod
     async def of(cls, session: Session, group: str, to: Sequence[str] = ()) -> Drain:
-        known = (await session.cluster()).brokerAddrTable
+        info = await session.cluster()
+        if down := sorted({group, *to} & info.missing.keys()):
+            raise group_is_down(*down)
+        known = info.brokerAddrTable
         if unknown := sorted({group, *to} - known.keys()):
             raise NoRoute(f"replica group {', '.join(unknown)} does not exist", advice=f"available: {', '.join(known)}")
         cluster = known[group].cluster
