@@ -138,14 +138,20 @@ class SystemTopics(Component):
             log.warning("a setting is not in effect", extra={"group": self._config.broker_name, "problem": problem})
 
     def _overridden(self) -> Iterator[str]:
-        """Describe each key that its topic contradicts. The keys only set the permission that a topic starts with."""
-        config = self._config
+        """Describe each key that its topic contradicts. The topic stays, since an operator may have changed it."""
+        config, topics = self._config, self._admission.view.tables.topics
+        rules, template = self._admission.leader_term.config.creation, topics.get(TEMPLATE_TOPIC)
+        if rules.auto_create_topic and template is not None and template.write_queues > rules.default_queues:
+            yield (
+                f"defaultTopicQueueNums is {rules.default_queues}, but new topics get up to {template.write_queues} "
+                f"queues: correct the file, or run trimq broker set defaultTopicQueueNums {rules.default_queues}"
+            )
         keys = {  # for equal names, the later one counts, as in `_wanted`
             config.cluster_name: ("clusterTopicEnable", config.cluster_topic),
             config.broker_name: ("brokerTopicEnable", config.broker_topic),
         }
         for name, (key, is_enabled) in keys.items():
-            topic = self._admission.view.tables.topics.get(name.encode())
+            topic = topics.get(name.encode())
             if topic is not None and bool(topic.perm & (PERM_READ | PERM_WRITE)) != is_enabled:
                 yield (
                     f"{key} is {str(is_enabled).lower()}, but topic {name} exists with permission {topic.perm}: "

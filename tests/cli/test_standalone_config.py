@@ -61,11 +61,15 @@ async def test_it_becomes_ready_without_its_optional_topics(tmp_path):
 
 @pytest.mark.trio
 async def test_a_key_that_its_existing_topic_contradicts_gets_a_warning(tmp_path, caplog):
-    async def problems_with(keys):
+    async def problems_with(keys, **changes):
         caplog.clear()
         (tmp_path / "broker.conf").write_text("\n".join(f"listenPort=0 brokerName=dev {keys}".split()))
-        async with open_servers(tmp_path / "store", 0, standalone_config(tmp_path / "broker.conf")):
-            pass
+        async with (
+            open_servers(tmp_path / "store", 0, standalone_config(tmp_path / "broker.conf")) as (namesrv, _),
+            trimq.connect(namesrv) as mq,
+        ):
+            for key, value in changes.items():
+                await mq.admin.set_broker_config(key, value)
         return [record.problem.split(",")[0] for record in caplog.records if record.msg == "a setting is not in effect"]
 
     assert await problems_with("brokerTopicEnable=false") == []
@@ -73,6 +77,9 @@ async def test_a_key_that_its_existing_topic_contradicts_gets_a_warning(tmp_path
         "clusterTopicEnable is false",
         "brokerTopicEnable is true",
     ]
+    fewer = "brokerTopicEnable=false defaultTopicQueueNums=2"
+    assert await problems_with(fewer, defaultTopicQueueNums="2") == ["defaultTopicQueueNums is 2"]
+    assert await problems_with(fewer) == []
 
 
 @pytest.mark.slow

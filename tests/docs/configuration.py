@@ -91,7 +91,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "dLegerSelfId": "this replica's id in `dLegerPeers`",
         "dLegerGroup": "accepted for compatibility with RocketMQ; under Raft, it must equal `brokerName`",
         "maintenanceNode": "this replica hands over leadership and gets none back; `trimq machine maintenance` sets it",
-        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 to 40 s. "
+        "preferredLeaderId": "leadership returns to this replica once it has caught up and been healthy for 30 to 40 s, at most once a minute. "
         "By default, it is the one with the lowest id",
         "raftBindAddress": "the address on which replication listens, for a machine behind NAT. Defaults to this replica's IP address in `dLegerPeers`, or else `bindAddress`",
         "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
@@ -125,7 +125,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
     "Topics and consumer groups": {
         "autoCreateTopicEnable": "a send to an unknown topic creates it",
         "autoCreateSubscriptionGroup": "the first member of an unknown consumer group creates it",
-        "defaultTopicQueueNums": "the maximum number of queues that such a topic gets in this replica group; clients may request fewer",
+        "defaultTopicQueueNums": "the maximum number of queues that such a topic gets in this replica group; clients may request fewer. Lower it with `trimq broker set`",
         "clusterTopicEnable": "if false, the topic named after the cluster is created without read and write permission",
         "brokerTopicEnable": "the same for the topic named after the replica group",
         "brokerPermission": "4 makes the replica group read-only, so consumers can finish before it is removed",
