@@ -361,7 +361,7 @@ async def open_listeners(
             ) from error
     else:
         log.info(
-            "the VIP channel is disabled; set vipChannelEnable=true for Java clients up to 4.4, which send to it",
+            "the VIP channel is disabled; set vipChannelEnable=true for Java clients up to 4.5.0, which send to it",
             extra={"port": port + VIP_OFFSET},
         )
     return Listeners(web_socket_port, gateway)
