@@ -35,6 +35,7 @@ import anyio
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff, EventLoop
 from trimq.errors import (
+    BrokerError,
     Disconnected,
     NoRoute,
     ProtocolError,
@@ -587,7 +588,8 @@ class Routes:
             await anyio.sleep(backoff.next_s())
             route = await self.refresh(topic)
         if route is None:
-            await self._namesrv.require_all(topic)
+            with suppress(BrokerError):  # callers expect NoRoute even if the name server refuses this query
+                await self._namesrv.require_all(topic)
             raise NoRoute(f"topic {topic!r} does not exist on any broker", advice=CREATE_OR_SEND)
         return route
 
