@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import reduce
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -183,9 +184,9 @@ class SubscriptionRegistry(Component):
         return {name: each for name in patterns_of(group.settings) if (each := self.pattern(group, name)) is not None}
 
     def by_pattern(self, group: GroupInfo, topic: str) -> Subscription | None:
-        """Return the group's oldest pattern subscription that matches a topic."""
+        """Return a subscription that covers all of the group's patterns that match a topic, since any may be used."""
         found = [record for pattern, record in self._patterns(group).items() if self._covers(pattern, record, topic)]
-        return min(found, key=lambda record: record.since_ms, default=None)
+        return reduce(_union, sorted(found, key=lambda record: record.since_ms)) if found else None
 
     def _covers(self, pattern: str, record: Subscription, topic: str) -> bool:
         """Return whether a pattern's subscribers would get the messages of a topic."""
@@ -449,6 +450,15 @@ def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
     raise Refused(
         ResponseCode.INVALID_PARAMETER, f"consumer group {group.name} {reason}: use another group, or delete this one"
     )
+
+
+def _union(older: Subscription, newer: Subscription) -> Subscription:
+    """Return a subscription that gets at least the messages of both."""
+    if newer.start == "first":
+        older = structs.replace(older, start="first")
+    if (older.expression, older.expression_type) != (newer.expression, newer.expression_type):
+        older = structs.replace(older, expression="", expression_type="TAG")
+    return older
 
 
 def _by_number(ends: dict[int, int]) -> tuple[int, ...]:
