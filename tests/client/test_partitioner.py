@@ -73,6 +73,15 @@ async def test_groups_that_return_one_by_one_move_keys_only_if_one_is_placed_bet
     assert chosen(two) == chosen(whole())
 
 
+async def test_the_return_of_one_group_does_not_shorten_the_wait_for_another(autojump_clock: MockClock) -> None:
+    three = Partitioner(route(a=4, b=4, c=4).write_queues, start=0)
+    short = three.renewed(route(a=4, c=4))
+    await trio.sleep(KEYED_S - 5)
+    short = short.renewed(route(a=4)).renewed(route(a=4, b=4))
+    await trio.sleep(10)
+    assert chosen(short) == chosen(three)
+
+
 async def test_a_group_that_takes_no_writes_any_more_loses_its_keys_at_once(autojump_clock: MockClock) -> None:
     """An operator removed its write permission, so sends to it would be refused indefinitely."""
     assert set(chosen(whole().renewed(route(a=4, b=(4, READ))))) == queues("broker-a", 4)

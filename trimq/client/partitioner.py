@@ -227,7 +227,7 @@ class Partitioner:
         if pins_keys(route.sys_flag) and not set(queues) <= set(used):  # it gets new queues only when it is recreated
             keyed = tuple(sorted({*queues, *self.missing_in(route)}))
         until = anyio.current_time() + KEYED_S
-        if self.keyed_until and (is_return or set(queues) <= set(self.sorted)):
+        if self.keyed_until and ((is_return and self._is_move_due()) or set(queues) <= set(self.sorted)):
             until = self.keyed_until  # no queue is new, so a missing group gets no extra time
         missing = self.missing_in(route)
         return Partitioner(
