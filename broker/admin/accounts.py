@@ -42,6 +42,7 @@ from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, P
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE, REVOKED
 from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.base import Header
 from trimq.wire.paging import Page
 from trimq.wire.signature import check_name, check_secret
 
@@ -52,6 +53,11 @@ log = logging.getLogger(__name__)
 INSPECT_POLICY = Policy("Cluster:*", ("Get",))
 """The rights that `trimq account create --look` grants."""
 CREATE_RETRY_S = 1.0
+
+
+class ListAuditHeader(Header, frozen=True, kw_only=True):
+    account: str = ""
+    since_ms: int = 0
 
 
 class AccountAdmin(Component):
@@ -271,11 +277,11 @@ class AccountAdmin(Component):
     @route(RequestCode.LIST_AUDIT, destructive=True)
     async def list_audit(self, request: Request) -> bytes:
         """Return up to 1,000 audit records, newest first, filtered by `account` and `sinceMs`."""
-        who, since = request.ext.get("account", ""), int(request.ext.get("sinceMs") or 0)
+        wanted = ListAuditHeader.from_ext(request.ext)
         found = [
             AuditLine(atMs=each.at_ms, account=each.account, address=each.address, what=in_words(each.what))
             for each in reversed(self._state.accounts.trail)
-            if each.at_ms >= since and who in ("", each.account)
+            if each.at_ms >= wanted.since_ms and wanted.account in ("", each.account)
         ]
         return request.success(body=encode_body(found[:1_000]))
 

@@ -144,7 +144,8 @@ class SystemTopics(Component):
         if rules.auto_create_topic and template is not None and template.write_queues > rules.default_queues:
             yield (
                 f"defaultTopicQueueNums is {rules.default_queues}, but new topics get up to {template.write_queues} "
-                f"queues: correct the file, or run trimq broker set defaultTopicQueueNums {rules.default_queues}"
+                f"queues: correct the file, or run trimq broker set defaultTopicQueueNums {rules.default_queues} "
+                f"--broker {config.broker_name}"
             )
         keys = {  # for equal names, the later one counts, as in `_wanted`
             config.cluster_name: ("clusterTopicEnable", config.cluster_topic),

@@ -318,6 +318,6 @@ def test_a_running_producer_maps_the_keys_of_a_recreated_compacted_topic_like_a_
 @in_cluster()
 async def test_a_drain_names_the_replica_group_that_is_down(cluster, mq):
     await restart_with(cluster.sim, "broker-a")
-    for group, to in ("broker-b", ()), ("broker-a", ["broker-b"]):
+    for group, to in ("broker-b", ()), ("broker-a", ["broker-b"]), ("broker-a", ()):
         with pytest.raises(NoRoute, match="broker-b is down"):
             await mq.admin.drain_replica_group(group, to)

@@ -295,6 +295,7 @@ class Drain:
             if name != group and known[name].cluster == cluster
         ]
         if not others:
+            await session.require_all(cluster)
             raise BadRequest(f"no other replica group in {cluster} can take over from {group}", advice="add one first")
         return await cls(session, group, others, (), (), cluster)._with_current_topics()
 
