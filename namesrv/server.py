@@ -100,7 +100,9 @@ class NameServer:
         try:
             self._kv_send.send_nowait((conn, command, change))
         except trio.WouldBlock:
-            conn.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark="too many concurrent key-value changes"))
+            if not command.is_oneway:
+                remark = "too many concurrent key-value changes"
+                conn.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark=remark))
 
     async def load_kv(self) -> None:
         """Load the key-value settings. Raises `OSError`, or `ValueError` if the file is invalid."""

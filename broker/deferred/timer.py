@@ -672,7 +672,7 @@ class TimerProcessor(Component):
                 await self._cancel_sent(topic, unique, response)
             except (Refused, NotLeading, Overloaded, StoreError, OSError) as error:
                 refused = error if isinstance(error, Refused) else Refused(ResponseCode.SYSTEM_BUSY, str(error))
-                response.reply.send(refusal_frame(response, refused))
+                response.send(refusal_frame(response, refused))
 
     async def _cancel_sent(self, topic: str, unique: str, response: Response) -> None:
         await self._admission.settle()

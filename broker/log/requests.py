@@ -105,6 +105,11 @@ class Response:
     short_frame: bytes | None = None
     """Sent instead of `ok_frame` after such a shortfall."""
 
+    def send(self, frame: bytes) -> None:
+        """Respond now, unless the request was oneway."""
+        if not self.oneway:
+            self.reply.send(frame)
+
 
 @dataclass(slots=True)
 class RunResponse:

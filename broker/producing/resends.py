@@ -47,9 +47,9 @@ class Resends(Component):
             try:
                 await serve()
             except Refused as refused:
-                response.reply.send(refusal_frame(response, refused))
+                response.send(refusal_frame(response, refused))
             except (NotLeading, Overloaded, StoreError, OSError) as error:
-                response.reply.send(refusal_frame(response, Refused(ResponseCode.NOT_STORED, str(error))))
+                response.send(refusal_frame(response, Refused(ResponseCode.NOT_STORED, str(error))))
 
     async def find(self, message: PutMessage, topic: bytes) -> Record | None:
         """Return an applied record of a topic that has the message's id."""

@@ -107,7 +107,7 @@ class OnceProcessor(Component):
             elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
                 continue
             rows = [self._row(message.topic, message, place)]
-        response.reply.send(self._repeated(response, rows) if rows else _frame(response, rows, is_duplicate=False))
+        response.send(self._repeated(response, rows) if rows else _frame(response, rows, is_duplicate=False))
 
     def _repeated(self, response: Response, rows: Sequence[StoredRow]) -> bytes:
         _, position = parse_offset_message_id(rows[-1].offset_id)
