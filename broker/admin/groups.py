@@ -330,7 +330,7 @@ class OffsetAdmin(Component):
         targets = {key: offset for key, offset in offsets.items() if tid_of(key) in tids}
         for topic in topics:
             for queue in self._queues.served(topic):
-                if (start := self._subscriptions.start(source.name, topic, queue.number)) is not None:
+                if (start := await self._subscriptions.find_start(source.name, queue)) is not None:
                     targets.setdefault(queue.key, max(start, queue.bounds()[0]))
         await self._resets.apply(target, targets, request.reply.peer)
         return request.success()

@@ -16,6 +16,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 import trio
+from msgspec import structs
 
 from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import ASSIGN, LOGIN, SEE_ROUTE, USE
@@ -152,7 +153,9 @@ class AssignmentProcessor(Component):
         """Subscribe the group to a pattern or update its filter, and return the time at which it first subscribed."""
         group = self._state.groups.get(header.consumer_group)
         known = self._subscriptions.pattern(group, header.pattern) if group is not None else None
-        wanted = known or Subscription(self._admission.log_time(), "first" if header.from_first else "last")
+        wanted = known or Subscription(self._admission.log_time(), "last")
+        if header.from_first:
+            wanted = structs.replace(wanted, start="first")
         if header.expression is not None:
             if len(header.expression) > EXPRESSION_MAX:
                 raise Refused(

@@ -18,7 +18,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
-from msgspec import structs
 
 from broker.consuming.cursor import LeaseCount
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
@@ -47,8 +46,6 @@ __all__ = ["Backlog", "QueueBacklog", "Unprocessed"]
 
 REMOTE_S: Final = 0.25
 """How long one request waits for former owners in all. The owner also asks them periodically."""
-STARTS_MAX: Final = 65_536
-"""The maximum number of cached start offsets of pattern subscriptions."""
 
 
 class QueueBacklog(NamedTuple):
@@ -126,7 +123,6 @@ class Backlog:
         self._cursors = cursors
         self._filters = FilterCache()
         self._counts = FilterCounts(index)
-        self._pattern_starts: dict[tuple[int, int], int] = {}
 
     async def begin(self, *, remote: bool = False) -> ScanBudget:
         """Prepare for a request, and return the budget to pass to `of`. With `remote`, it may ask other brokers."""
@@ -151,11 +147,11 @@ class Backlog:
 
         For the group's own retry topic, `origins` limits the count to the retries of those topics.
         """
-        subscription, by_pattern = self._subscription(group, topic)
+        subscription, since_ms = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
         async for queue in Sliced(self._queues.served(topic), 64):
-            start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+            start = await self._start(group, queue, subscription, budget, since_ms)
             first = max(start, queue.bounds()[0])
             if start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
                 first = max(first, await _first_offset(queue, budget))
@@ -180,8 +176,8 @@ class Backlog:
             groups = self._state.groups.among(redrivers.union(each.gid for each in readers))
             owed: dict[str, int] = {}
             for group in groups:
-                subscription, by_pattern = self._subscription(group, topic)
-                start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+                subscription, since_ms = self._subscription(group, topic)
+                start = await self._start(group, queue, subscription, budget, since_ms)
                 wanted = self._filter(group, topic, subscription)
                 owed[group.name] = (await self._of_queue(group, queue, wanted, start, (first, end), budget)).pending
             most = max(owed.values(), default=_between(queue, first, end))
@@ -196,27 +192,21 @@ class Backlog:
         sources = await self._subscriptions.topics(group) if (group := groups.get(owner)) is not None else ()
         return any(each.is_kept for each in sources)
 
-    def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, bool]:
-        """Return the subscription that applies, and whether its queues start at the time of a pattern subscription."""
-        named, matched = self._subscriptions.get(group, topic), self._subscriptions.by_pattern(group, topic.name)
-        if matched is None or (named is not None and named.start != "client"):
-            return named or Subscription(), False
-        return structs.replace(named or matched, since_ms=matched.since_ms), matched.start != "first"
+    def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, int | None]:
+        """Return the subscription that applies, and the time at which its queues start if a pattern decides that."""
+        found = self._subscriptions.get(group, topic) or self._subscriptions.by_pattern(group, topic.name)
+        return found or Subscription(), self._subscriptions.pattern_time(group.name, topic)
 
     async def _start(
-        self, group: GroupInfo, queue: Queue, subscription: Subscription, budget: ScanBudget, *, by_pattern: bool
+        self, group: GroupInfo, queue: Queue, subscription: Subscription, budget: ScanBudget, since_ms: int | None
     ) -> int:
         committed = self._state.offsets.get(group.gid, queue.key)
         if committed is not None:
             return committed
-        if not by_pattern or not queue.count_from(0):
+        if since_ms is None:
             return subscription.start_of(queue.number) or 0
-        place = (queue.key, subscription.since_ms)
-        if place not in self._pattern_starts and budget.reads:
-            if len(self._pattern_starts) >= STARTS_MAX:
-                self._pattern_starts.clear()
-            self._pattern_starts[place] = await queue.offset_at(subscription.since_ms)
-        return self._pattern_starts.get(place, 0)
+        starts = self._subscriptions.pattern_starts
+        return await starts.find(queue, since_ms) if budget.reads else starts.known(queue, since_ms) or 0
 
     def _filter(self, group: GroupInfo, topic: Topic, subscription: Subscription) -> RecordFilter | None:
         """Return the filter to count with, or None if every message counts."""

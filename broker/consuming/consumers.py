@@ -120,8 +120,8 @@ class ConsumerProcessor(Component):
             return request.success(OffsetResponse(offset=offset, provisional=alone).to_ext())
         ext = {"provisional": "true"} if alone else {}
         if queue is not None:
-            start = self._subscriptions.start(header.consumer_group, queue.topic, header.queue_id)
             try:
+                start = await self._subscriptions.find_start(header.consumer_group, queue)
                 if start != 0 and header.set_zero_if_not_found and await queue.is_young(header.consumer_group):
                     start = 0
             except (StoreError, OSError) as error:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec import structs
 
+from broker.consuming.pattern_starts import PatternStarts
 from broker.consuming.patterns import PatternMatches
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.charging import require_room
@@ -78,6 +79,7 @@ class SubscriptionRegistry(Component):
         self._queues = queues
         self._recovered = recovered
         self.patterns = PatternMatches(self._state, self._is_readable)
+        self.pattern_starts = PatternStarts()
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
@@ -114,6 +116,24 @@ class SubscriptionRegistry(Component):
         """
         found = self.tracked(group, topic)
         return None if found is None else found.start_of(queue)
+
+    def pattern_time(self, group: str, topic: Topic) -> int | None:
+        """Return the time from which a group's patterns cover a topic, or None if they do not decide its start."""
+        info = self._tables.groups.get(group)
+        if info is None or (matched := self.by_pattern(info, topic.name)) is None:
+            return None
+        if (named := self.get(info, topic)) is not None and named.start != "client":
+            return None
+        return 0 if matched.start == "first" else matched.since_ms
+
+    async def find_start(self, group: str, queue: Queue) -> int | None:
+        """Like `start`, also for a topic that the group has subscribed to by a pattern, however it now reads it."""
+        start = self.start(group, queue.topic, queue.number)
+        if start is None and (since_ms := self.pattern_time(group, queue.topic)) is not None:
+            start = await self.pattern_starts.find(queue, since_ms)
+            if self._admission.admitting and self._recovered.apply:  # the pattern's first time may have been lost
+                return min(start, self._recovered.of(queue))
+        return start
 
     def recovered_start(self, group: str, queue: Queue) -> int | None:
         """Return where a group without a `start` begins, while a recovery may have lost its subscription."""

@@ -31,12 +31,53 @@ def test_the_filter_of_a_former_pattern_hides_no_message_from_lag_or_a_drain(mod
     scenario()
 
 
-@in_cluster()
-async def test_the_start_of_a_former_pattern_hides_no_message_from_lag(cluster, mq):
-    await mq.admin.create_topic("shop-old", queues=1)
-    await mq.send("shop-old", "tea")
-    for pattern, start in ("s*", Start.LAST), ("shop-*", Start.FIRST):
+@pytest.mark.parametrize("later", ["shop-*", "s*"])
+def test_the_start_of_a_former_pattern_hides_no_message_from_lag(later):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("shop-old", queues=1)
+        await mq.send("shop-old", "tea")
+        for pattern, start in ("s*", Start.LAST), (later, Start.FIRST):
+            await trio.sleep(2)
+            async with mq.pop(pattern, group="g", start=start):
+                pass
+        assert (await mq.admin.lag("g")).messages == 1
+
+    scenario()
+
+
+async def count_of(mq, mode, topics, group="g"):
+    count = 0
+    async with getattr(mq, mode)(topics, group=group) as consumer:
+        with trio.move_on_after(15):
+            async for message in consumer:
+                await message.ack()
+                count += 1
+    return count
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+@pytest.mark.parametrize("before", ["shop-old", "shop-*"])
+@pytest.mark.parametrize("after", ["sh*", ["shop-old", "shop-new"]], ids=["pattern", "names"])
+def test_a_group_that_changes_its_topics_gets_what_its_lag_has_counted(monkeypatch, mode, before, after):
+    monkeypatch.setattr("broker.topics.queue.YOUNG_BYTES", 0)
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("shop-old", queues=1)
+        await mq.send("shop-old", "before the group")
         await trio.sleep(2)
-        async with mq.pop(pattern, group="g", start=start):
-            pass
-    assert (await mq.admin.lag("g")).messages == 1
+        assert await count_of(mq, mode, before) == 0
+        await mq.admin.update_topic("shop-old", queues=2)
+        await mq.admin.create_topic("shop-new", queues=2)
+        async with cluster.connect() as other:
+            for topic in 2 * ("shop-old", "shop-new"):
+                await other.send(topic, "tea")
+            await trio.sleep(2)
+            owed = 4 if "*" in before else 2
+            assert (await mq.admin.lag("g")).messages == owed
+            await mq.admin.clone("g", "copy")
+            assert await count_of(other, mode, after) == owed
+            assert await count_of(other, mode, after, "copy") == owed
+
+    scenario()

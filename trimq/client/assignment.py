@@ -418,15 +418,15 @@ class Assignment:
         if self._broadcast:
             kept = self._local.get(queue) if self._local is not None else None
             return kept if kept is not None else await self._start_of(queue)
-        committed, provisional, subscribed_from = await self._api.group_position(self._group, queue)
-        if committed is not None:
+        position = await self._api.group_position(self._group, queue)
+        if (committed := position.offset) is not None:
             self._offsets.assume(queue, committed)
             return committed
         if queue.topic == self.retry_topic:
             return 0
         chosen = await self._start_of(queue)
-        offset = chosen if subscribed_from is None else min(chosen, subscribed_from)
-        if not provisional:  # without a leader it cannot be committed now; the offset store commits it later
+        offset = position.start_for(chosen)
+        if not position.provisional:  # without a leader it cannot be committed now; the offset store commits it later
             await self._api.commit(self._group, queue, offset)
             self._offsets.assume(queue, offset)
         if 0 < offset == chosen and self._start is Start.LAST and queue.topic not in self._skipped:

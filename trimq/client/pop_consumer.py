@@ -336,8 +336,10 @@ class PopConsumer:
         route = await routes.route(topic)
 
         async def begin(queue: Queue) -> None:
-            if (await self._broker.group_position(self.group, queue))[0] is None:
-                await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
+            position = await self._broker.group_position(self.group, queue)
+            if position.offset is None:
+                start = position.start_for(await self._broker.offset_at(queue, since_ms))
+                await self._broker.commit(self.group, queue, start)
 
         for queue in route.read_queues:
             if routes.owner(queue) == group and queue.id not in route.unowned:

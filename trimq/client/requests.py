@@ -79,6 +79,10 @@ class GroupPosition(NamedTuple):
     start: int | None = None
     """If there is no offset, the offset at which the group's subscription starts, if the broker reports it."""
 
+    def start_for(self, chosen: int) -> int:
+        """Return where a consumer without an offset starts: where it has chosen, unless its group is owed more."""
+        return chosen if self.start is None else min(chosen, self.start)
+
 
 @dataclass(frozen=True, slots=True)
 class Pulled:

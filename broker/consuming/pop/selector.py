@@ -181,6 +181,10 @@ class PopSelector(Component):
         if wait.init == INIT_MIN:
             return first
         start = self._subscriptions.start(wait.group, queue.topic, queue.number)
+        if start is None and (since_ms := self._subscriptions.pattern_time(wait.group, queue.topic)) is not None:
+            start = self._subscriptions.pattern_starts.known(queue, since_ms)
+            if start is None:
+                raise NotInMemory(queue)
         if start == 0:
             return first
         young = queue.young()
@@ -196,10 +200,16 @@ class PopSelector(Component):
         try:
             return self._gather(wait)
         except NotInMemory as missing:
-            return Gathered(fetch=Fetch(partial(_look_up_start, wait, missing.queue), missing.queue.is_remote(0)))
+            return Gathered(fetch=Fetch(partial(self._look_up_start, wait, missing.queue), missing.queue.is_remote(0)))
         except KeysUnknown as unknown:
             is_remote = unknown.queue.is_remote(unknown.offsets[0])
             return Gathered(fetch=Fetch(partial(self._read_keys, wait, unknown), is_remote, [unknown.queue.key]))
+
+    async def _look_up_start(self, wait: PopWait, queue: Queue) -> Gathered:
+        """Read what decides where a consumer group starts: the offset at its pattern's time, and the queue's age."""
+        await self._subscriptions.find_start(wait.group, queue)
+        await queue.is_young(wait.group)
+        return Gathered()
 
     async def _read_keys(self, wait: PopWait, unknown: KeysUnknown) -> Gathered:
         await self._key_order.read(wait.group, unknown)
@@ -477,12 +487,6 @@ def _has_fixed_start(record: StoredSubscription, cursor: Cursor, queue: Queue) -
     """Return whether a later pop would start at the same offset in this queue, even if this one logs nothing."""
     start = record.start_of(queue.number)
     return cursor.committed is not None or start == 0 or (start is not None and queue.young() is False)
-
-
-async def _look_up_start(wait: PopWait, queue: Queue) -> Gathered:
-    """Find the position of an old queue's first message, which decides where a new consumer group starts."""
-    await queue.is_young(wait.group)
-    return Gathered()
 
 
 def wanted_of(wait: PopWait, part: Part) -> Selection:
