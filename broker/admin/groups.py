@@ -294,8 +294,12 @@ class OffsetAdmin(Component):
         targets: dict[int, int] = {}
         for queue in queues:
             key, target = queue.key, await self._target(header, queue)
-            held = self._state.offsets.get(group.gid, key)
-            if forced or held is None or target < held:
+            if forced:
+                targets[key] = target
+            elif (held := self._state.offsets.get(group.gid, key)) is None:
+                start = await self._subscriptions.find_start(group.name, queue)
+                targets[key] = target if start is None else min(target, max(start, queue.bounds()[0]))
+            elif target < held:
                 targets[key] = target
         self._queues.check_unmoved(info)
         await self._resets.apply(group, targets, request.reply.peer, timestamp=header.timestamp)

@@ -81,3 +81,19 @@ def test_a_group_that_changes_its_topics_gets_what_its_lag_has_counted(monkeypat
             assert await count_of(other, mode, after, "copy") == owed
 
     scenario()
+
+
+@pytest.mark.parametrize("topics", ["shop", "sh*"])
+def test_a_reset_without_force_skips_nothing_in_a_queue_that_has_no_offset(topics):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("shop", queues=1)
+        assert await count_of(mq, "pop", topics) == 0
+        await mq.admin.update_topic("shop", queues=2)
+        async with cluster.connect() as other:
+            for _ in range(4):
+                await other.send("shop", "tea")
+            await other.admin.reset("g", "shop", to=Start.LAST, force=False)
+            assert await count_of(other, "pop", topics) == 4
+
+    scenario()
