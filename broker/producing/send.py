@@ -278,7 +278,8 @@ class AtomicProcessor(Component):
             stored_at = record.queue_id, record.queue_offset, record.position
             places += self._admission.sends.duplicates.located(message, [stored_at])
         term = self._admission.leader_term
-        term.respond_with(places[-1][2], response, term.responses.atomic(response, places, duplicate=True))
+        if not response.oneway:
+            term.respond_with(places[-1][2], response, term.responses.atomic(response, places, duplicate=True))
 
     def _producer(self, sequence: tuple[int, int, int, int] | None) -> object:
         return None if sequence is None else self._admission.view.producers.find(sequence[0])
