@@ -368,7 +368,7 @@ class SubscriptionRegistry(Component):
                 f"consumer group {group} has reached the limit of {PATTERNS_MAX} patterns: use another group",
             )
         if (stored := self._tables.subscriptions.get(info.gid, pattern)) is not None:
-            wanted = wanted.read_by(*stored.readers)
+            wanted = _widened(wanted, stored)
         await self._admission.apply([replace(info, settings=settings), wanted.op(info.gid, pattern)])
         return since_ms
 
@@ -425,9 +425,10 @@ class SubscriptionRegistry(Component):
         merged = usage.applied_to(Subscription(record.sinceMs, record.start))
         if "*" in record.topic:
             known = self.pattern(self._admission.ensure_group(record.group), record.topic)
+            merged = merged.read_by(*record.readers)
             if known is None or record.sinceMs < known.since_ms:
-                await self.subscribe_pattern(record.group, record.topic, merged.read_by(*record.readers))
-            elif (shared := known.read_by(*record.readers)) != known:
+                await self.subscribe_pattern(record.group, record.topic, merged)
+            elif (shared := _widened(known, merged)) != known:
                 await self.subscribe_pattern(record.group, record.topic, shared)
             return
         if self._merged_op(record, merged) is None:
@@ -474,11 +475,15 @@ def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
 
 def _union(older: Subscription, newer: Subscription) -> Subscription:
     """Return a subscription that gets at least the messages of both."""
-    if newer.start == "first":
-        older = structs.replace(older, start="first")
     if (older.expression, older.expression_type) != (newer.expression, newer.expression_type):
         older = structs.replace(older, expression="", expression_type="TAG")
-    return older
+    return _widened(older, newer)
+
+
+def _widened(pattern: Subscription, other: Subscription) -> Subscription:
+    """Return a pattern's subscription with another's readers too, and from the first message if either starts there."""
+    start = "first" if other.start == "first" else pattern.start
+    return structs.replace(pattern, start=start).read_by(*other.readers)
 
 
 def _by_number(ends: dict[int, int]) -> tuple[int, ...]:

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
+from tests.client.helpers.outages import restart_with
 from trimq import Start, Tag
 
 
@@ -97,3 +98,17 @@ def test_a_reset_without_force_skips_nothing_in_a_queue_that_has_no_offset(topic
             assert await count_of(other, "pop", topics) == 4
 
     scenario()
+
+
+@in_cluster()
+async def test_a_change_to_the_first_message_reaches_a_replica_group_that_was_down(cluster, mq):
+    await mq.admin.create_topic("shop", queues=1, groups=["broker-b"])
+    await mq.send("shop", "tea")
+    for start, groups in (Start.LAST, ["broker-a"]), (Start.FIRST, ["broker-a", "broker-b"]):
+        await trio.sleep(5)
+        async with mq.pop("sh*", group="g", start=start):
+            pass
+        await trio.sleep(30)
+        await restart_with(cluster.sim, *groups)
+    await trio.sleep(30)
+    assert (await mq.admin.lag("g")).messages == 1

@@ -194,7 +194,7 @@ class Catalog:
         for record in map(_subscription, wanted):
             if not self._has(record):
                 missing.append(record)
-            elif record.readers:  # its start stays: each conversion between clocks would make it a little earlier
+            elif "*" in record.topic:  # its time stays: each conversion between clocks would make it a little earlier
                 missing.append(msgspec.structs.replace(record, sinceMs=self._admission.log_time()))
         if missing:
             await self._subscriptions.merge(missing)
