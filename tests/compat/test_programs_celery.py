@@ -189,6 +189,18 @@ def test_an_old_topic_is_counted_and_purged(account: Callable[..., str], caplog)
     assert "the queue 'a.b' uses topic a-b" in caplog.text
 
 
+@pytest.mark.parametrize("hosts", [("", "staging"), ("staging", "")])
+def test_a_purge_keeps_the_timers_of_another_virtual_host(monkeypatch, hosts: tuple[str, str]) -> None:
+    monkeypatch.setattr("trimq.celery.tasks.TIMERS_PAGE", 2)
+    with BrokerThread(None, BrokerConfig(auto_create_topic=False)) as broker, blocking.connect(broker.namesrv) as mq:
+        mq.admin.create_topic("celery", queues=1)
+        other, own = (make_app(f"trimq://{broker.namesrv}/{host}") for host in hosts)
+        with other, own:
+            for app, countdown in 5 * [(other, 3600)] + 3 * [(own, 7200)]:
+                app.send_task("note", ["later"], countdown=countdown)
+            assert (own.control.purge(), other.control.purge()) == (3, 5)
+
+
 def test_an_account_without_rights_is_told_the_current_name(account: Callable[..., str]) -> None:
     with make_app(account()) as app:
         with pytest.raises(Denied, match="no%2Erights"):

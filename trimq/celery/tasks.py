@@ -37,6 +37,7 @@ SHARED_PAUSE_S = 5 * PASS_S
 """The pause after a search that found only other workers' tasks in their own topic, during which they get them."""
 PASSED_MAX = 10_000
 """How many messages of other workers one search for a task passes over."""
+TIMERS_PAGE = 10_000
 EARLY = timedelta(seconds=1)
 """Allowance for clock skew. A task that arrives at most this early waits in the worker."""
 REVOCATIONS_S = 1.0
@@ -129,10 +130,8 @@ class TaskQueue:
         return sum([await self._purge(place) for place in {own, await self._adopt(own)}])
 
     async def _purge(self, place: Place) -> int:
-        admin, leases, count = self._session.mq.admin, self._reading.leases(place.group), 0
-        groups = await self._groups(place)
-        while groups and (timers := await admin.timers(place.topic, limit=10_000)):
-            count += sum(await map_concurrently(admin.cancel_timer, timers, most=64))
+        leases, groups = self._reading.leases(place.group), await self._groups(place)
+        count = await self._cancel_timers(place.topic) if groups else 0
         for group in groups:
             while found := await self._pop_own(partial(leases.pop, place.topic, group, POP_MAX)):
                 for lease in found:
@@ -141,6 +140,17 @@ class TaskQueue:
                         count += 1
                 await leases.flush()
         return count
+
+    async def _cancel_timers(self, topic: str) -> int:
+        """Cancel the tasks with an eta, except other workers' in a shared topic, and return their number."""
+        admin, count, limit = self._session.mq.admin, 0, TIMERS_PAGE
+        while True:
+            timers = await admin.timers(topic, limit=limit)
+            own = [timer for timer in timers if self._owns(topic, timer.tag)]
+            if not own and len(timers) < limit:
+                return count
+            count += sum(await map_concurrently(admin.cancel_timer, own, most=64))
+            limit = TIMERS_PAGE + 2 * (len(timers) - len(own))  # the others' are listed again
 
     async def _adopt(self, own: Place) -> Place:
         """Move the tasks of the first release to `own`, if this account may, and return the place that has them."""
@@ -222,6 +232,10 @@ class TaskQueue:
         if lease.message.flag == OLD_TOPIC_FLAG:
             return lease.message.tag != self._session.names.tag
         return lease.message.flag == FLAG and lease.topic != self._own_topic
+
+    def _owns(self, topic: str, tag: str | None) -> bool:
+        """Tell a timer's owner without its flag, which lists omit. Only a task under a plain name has a tag."""
+        return tag == self._session.names.tag if tag else topic == self._own_topic
 
     async def _screen(self, found: list[Lease]) -> list[Lease]:
         """Return the messages to deliver, and settle the others."""
