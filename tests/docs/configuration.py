@@ -101,7 +101,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "minInSyncReplicas": "master and slaves: reject sends when fewer replicas are in sync. At most `inSyncReplicas`",
         "enableAutoInSyncReplicas": "lower `inSyncReplicas` to the number of replicas in sync, but not below `minInSyncReplicas`",
         "slaveTimeout": "how long a send waits for the slaves before it returns FLUSH_SLAVE_TIMEOUT",
-        "syncFlushTimeout": "how long a send waits for fsync before it returns FLUSH_DISK_TIMEOUT",
+        "syncFlushTimeout": "master and slaves: how long a send waits for fsync before it returns FLUSH_DISK_TIMEOUT",
         "haMaxGapNotInSync": "a slave that lags by more than this is not in sync",
         "slaveReadEnable": "redirect lagging consumers to a follower",
         "accessMessageInMemoryMaxRatio": "the lag at which a consumer is redirected, as a share of the machine's memory",
@@ -173,7 +173,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "duplicateWindowSeconds": "the window for [deduplication](guarantees.md#deduplication) by message id, used for RocketMQ's clients; 0 disables it",
     },
     "Limits": {
-        "maxMessageSize": "messages that are larger as sent, after any compression, are rejected. A value above 4 MiB and below 2 GiB is lowered to 4 MiB, with a notice in the log",
+        "maxMessageSize": "bodies that are larger as sent, after any compression, are rejected. A value above 4 MiB and below 2 GiB is lowered to 4 MiB, with a notice in the log",
         "maxFrameSize": "a connection that sends a larger request is closed",
         "maxConnectionsPerAddress": "further connections are rejected. 0 means half of the [broker's limit](limits.md)",
         "longPollingEnable": "hold a pull from an empty queue until a message arrives, or the client's timeout expires, at most 30 s",
