@@ -201,6 +201,14 @@ def test_a_purge_keeps_the_timers_of_another_virtual_host(monkeypatch, hosts: tu
             assert (own.control.purge(), other.control.purge()) == (3, 5)
 
 
+def test_a_purge_keeps_the_timers_of_a_queue_that_borrows_its_topic(account: Callable[..., str]) -> None:
+    url = account(send="c-d", read="c-d")
+    with make_app(url, task_default_queue="c.d") as guest, make_app(url, task_default_queue="c-d") as owner:
+        for app in guest, guest, owner:
+            app.send_task("note", ["later"], countdown=3600)
+        assert (owner.control.purge(), guest.control.purge()) == (1, 2)
+
+
 def test_an_account_without_rights_is_told_the_current_name(account: Callable[..., str]) -> None:
     with make_app(account()) as app:
         with pytest.raises(Denied, match="no%2Erights"):

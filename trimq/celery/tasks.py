@@ -235,7 +235,7 @@ class TaskQueue:
 
     def _owns(self, topic: str, tag: str | None) -> bool:
         """Tell a timer's owner without its flag, which lists omit. Only a task under a plain name has a tag."""
-        return tag == self._session.names.tag if tag else topic == self._own_topic
+        return not tag if topic == self._own_topic else tag == self._session.names.tag
 
     async def _screen(self, found: list[Lease]) -> list[Lease]:
         """Return the messages to deliver, and settle the others."""
