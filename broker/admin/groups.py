@@ -290,7 +290,8 @@ class OffsetAdmin(Component):
         # Tools send the request to every replica group, so each resets only the queues that it serves.
         queues = self._queues.served(info) if header.queue_id < 0 else [self._queues.resolve(info, header.queue_id)]
         # RocketMQ's tools never set "force" together with an offset, so for them an explicit offset implies it.
-        forced = header.is_force or (header.offset is not None and client_of(request.reply) is None)
+        has_offset = header.offset is not None and header.offset >= 0  # mqadmin 5 sends -1 with a time
+        forced = header.is_force or (has_offset and client_of(request.reply) is None)
         targets: dict[int, int] = {}
         for queue in queues:
             key, target = queue.key, await self._target(header, queue)
