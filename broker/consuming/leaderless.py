@@ -33,8 +33,8 @@ from broker.replication.master_slave.rules import RAFT
 from broker.replication.replicator import RaftReplicator
 from trimq.errors import ProtocolError
 from trimq.wire.body.heartbeat import ConsumerIdList
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import FLAG_ONEWAY, Command, encode, encode_response
+from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
+from trimq.wire.command import FLAG_ONEWAY, Command, decode, encode, encode_response
 from trimq.wire.headers.client import ConsumerListHeader
 from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, UpdateOffsetHeader
 
@@ -47,6 +47,10 @@ PATIENCE_S = 1.5
 
 Master-slave groups hold no elections, so `raftElectionMs` does not apply.
 """
+
+JAVA_5 = 412
+"""The protocol version of RocketMQ 5.0.0-SNAPSHOT."""
+_TEMPORARY = (ResponseCode.SYSTEM_ERROR, ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE)
 
 
 class Leaderless(Component):
@@ -118,6 +122,23 @@ class Leaderless(Component):
         except ProtocolError:
             pass  # the request gets its error where it is served or rejected
         return None
+
+    def without_error(self, query: Command, response: bytes) -> bytes | None:
+        """Return what to send for the response to an offset query. None means nothing.
+
+        Java before 5.0, ali-ons and C++ take any error for "never committed", and then start at the queue's end. They
+        get the provisional offset instead. If there is none, the first two are left to time out, which Java retries.
+        """
+        is_old_java = query.language == LanguageCode.JAVA and 0 < query.version < JAVA_5
+        if not (is_old_java or query.language == LanguageCode.CPP):
+            return response
+        if "hops" in query.ext or decode(memoryview(response)[4:]).code not in _TEMPORARY:
+            return response  # for a logical queue, the broker that the client has asked decides
+        try:
+            provisional = self._offset(query, QueryOffsetHeader.from_ext(query.ext))
+        except ProtocolError:
+            return response
+        return provisional or (None if is_old_java else response)
 
     def _consumers(self, command: Command, group: str) -> bytes | None:
         ids = self._members(group)

@@ -51,7 +51,7 @@ from broker.server.send_gatherer import SendGatherer
 from trimq.errors import ProtocolError
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, ReplyTo
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, decode, encode, encode_response, response_to
 from trimq.wire.leader_reads import AT_LEADER, LEADER_READS
 from trimq.wire.reasons import Reason
@@ -146,6 +146,9 @@ class LeaderlessService(Protocol):
 
     def respond(self, command: Command, outcome: WriteOutcome) -> bytes | None:
         """Return a provisional response to a request that reached no leader in time, or None."""
+
+    def without_error(self, query: Command, response: bytes) -> bytes | None:
+        """Replace or drop the response to an offset query if it is an error that its client would misread."""
 
 
 class Dispatcher(Component):
@@ -499,7 +502,13 @@ class Dispatcher(Component):
         provisional = self._leaderless.respond(command, outcome)
         if provisional is not None:
             return provisional
-        return encode_response(command.opaque, command.serialize, *self._outcome(command, outcome))
+        response = encode_response(command.opaque, command.serialize, *self._outcome(command, outcome))
+        return self._for_client(command, response)
+
+    def _for_client(self, command: Command, response: bytes) -> bytes | None:
+        if command.code == RequestCode.QUERY_CONSUMER_OFFSET:
+            return self._leaderless.without_error(command, response)
+        return response
 
     def _outcome(self, command: Command, outcome: WriteOutcome) -> tuple[int, dict[str, str], str]:
         ext = leader_ext(outcome.leader)
@@ -521,7 +530,6 @@ class Dispatcher(Component):
         self.refused += 1
         return encode_response(opaque, serialize, refusal.code, refusal.ext, refusal.remark)
 
-    @staticmethod
-    def _send(request: Request, frame: bytes | None) -> None:
-        if frame is not None and not request.oneway:
+    def _send(self, request: Request, frame: bytes | None) -> None:
+        if frame is not None and not request.oneway and (frame := self._for_client(request.command, frame)):
             request.reply.send(frame)
