@@ -164,7 +164,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "messageDelayLevel": "the delays for delay levels and retries, starting at level 1; must be the same on all replicas",
         "timerWheelEnable": "accept messages with an arbitrary delivery time (`delay`, `at`), and cron schedules",
         "timerMaxDelaySec": "the longest such delay",
-        "timerRollSeconds": "a message that waits longer is rewritten at this interval, so that old segments can be deleted; must be the same on all replicas",
+        "timerRollSeconds": "a timer that waits longer is rewritten at this interval, so that old segments can be deleted; must be the same on all replicas",
         "recallMessageEnable": "allow cancelling such a message",
         "rejectTransactionMessage": "reject transactional messages",
         "transactionTimeOut": "the age at which an open transaction is first checked with a producer",
