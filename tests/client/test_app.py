@@ -539,3 +539,15 @@ async def test_a_group_commits_if_the_brokers_return_while_another_delays_the_st
         for node in cluster.sim.nodes:
             await node.kill()
     assert (await mq.admin.lag("quick")).messages == 0
+
+
+@pytest.mark.slow
+def test_a_service_waits_for_a_broadcast_handler_to_find_a_new_topic(mq_app) -> None:
+    app, seen = App(), []
+
+    @app.on("*", group="screens", mode="broadcast")
+    async def show(text: str) -> None:
+        seen.append(text)
+
+    mq_app(app).send("prices", "tea")
+    assert seen == ["tea"]

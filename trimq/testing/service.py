@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from typing import Any, Unpack
 
 import anyio
@@ -91,10 +92,19 @@ class Service:
         mq = self._app.mq
         if isinstance(consumer, PushConsumer):
             if consumer._options.broadcast:  # the brokers do not store its offsets
-                async with mq.pull() as reader:
-                    return all([(await reader.bounds(queue))[1] <= at for queue, at in consumer.positions().items()])
+                return await self._has_read_all(consumer)
             await consumer.commit()
         return (await mq.admin.lag(consumer.group)).messages == 0
+
+    async def _has_read_all(self, consumer: PushConsumer) -> bool:
+        """Also check the topics that its patterns match, which it may not have found yet."""
+        mq, patterns, positions = self._app.mq, consumer._options.patterns, consumer.positions()
+        queues = set(positions)
+        async with mq.pull() as reader:
+            for topic in await mq.admin.list_topics() if patterns else ():
+                if any(fnmatchcase(topic.name, pattern) for pattern in patterns):
+                    queues.update(await reader.queues(topic.name))
+            return all([(await reader.bounds(queue))[1] <= positions.get(queue, 0) for queue in queues])
 
 
 @contextmanager
