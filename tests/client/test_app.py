@@ -545,9 +545,11 @@ async def test_a_group_commits_if_the_brokers_return_while_another_delays_the_st
 def test_a_service_waits_for_a_broadcast_handler_to_find_a_new_topic(mq_app) -> None:
     app, seen = App(), []
 
-    @app.on("*", group="screens", mode="broadcast")
+    @app.on("*", group="screens", mode="broadcast", filter=trimq.Tag("shown"))
     async def show(text: str) -> None:
         seen.append(text)
 
-    mq_app(app).send("prices", "tea")
+    service = mq_app(app)
+    service.send("prices", "tea", tag="shown")
+    service.send("prices", "coffee", tag="hidden", timeout=10)  # less than a long poll
     assert seen == ["tea"]

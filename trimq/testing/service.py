@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from typing import Any, Unpack
 
 import anyio
@@ -14,10 +13,12 @@ from trimq import blocking
 from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.app import App, CallNext
 from trimq.blocking.portal import Portal, open_portal
-from trimq.client.model import MessageFields, Receipt, Received
+from trimq.client.model import MessageFields, Receipt, Received, Tag
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
+from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import NoRoute
+from trimq.message.names import RETRY_PREFIX
 from trimq.message.retry import RetryPolicy
 
 __all__ = ["Service", "open_service"]
@@ -98,13 +99,24 @@ class Service:
 
     async def _has_read_all(self, consumer: PushConsumer) -> bool:
         """Also check the topics that its patterns match, which it may not have found yet."""
-        mq, patterns, positions = self._app.mq, consumer._options.patterns, consumer.positions()
-        queues = set(positions)
+        mq, options, positions = self._app.mq, consumer._options, consumer.positions()
+        filters = {queue: options.topics[queue.topic] for queue in positions if queue.topic in options.topics}
+        filters |= {queue: Tag("*") for queue in positions if queue.topic.startswith(RETRY_PREFIX)}
         async with mq.pull() as reader:
-            for topic in await mq.admin.list_topics() if patterns else ():
-                if any(fnmatchcase(topic.name, pattern) for pattern in patterns):
-                    queues.update(await reader.queues(topic.name))
-            return all([(await reader.bounds(queue))[1] <= positions.get(queue, 0) for queue in queues])
+
+            async def add(matches: Mapping[str, Match]) -> None:
+                for topic, match in matches.items():
+                    filters.update(dict.fromkeys(await reader.queues(topic), match.filter))
+
+            if options.patterns:
+                await Wildcards(mq.instance, options, add, broadcast=True).begin()
+            for queue, wanted in filters.items():
+                position = positions.get(queue, 0)
+                if position < (end := (await reader.bounds(queue))[1]):  # it may lag behind dropped messages
+                    batch = await reader.read(queue, position, max=1, wait=0, filter=wanted)
+                    if batch.messages or batch.next_offset < end:
+                        return False
+        return True
 
 
 @contextmanager
