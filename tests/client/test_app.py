@@ -553,3 +553,17 @@ def test_a_service_waits_for_a_broadcast_handler_to_find_a_new_topic(mq_app) -> 
     service.send("prices", "tea", tag="shown")
     service.send("prices", "coffee", tag="hidden", timeout=10)  # less than a long poll
     assert seen == ["tea"]
+
+
+@pytest.mark.slow
+def test_a_service_waits_for_a_broadcast_handler_whose_message_is_gone(mq_app) -> None:
+    app, seen = App(), []
+
+    @app.on("prices", group="screens", mode="broadcast")
+    async def show(text: str) -> None:
+        await app.mq.admin.purge_topic("prices")
+        await anyio.sleep(0.5)
+        seen.append(text)
+
+    mq_app(app).send("prices", "tea")
+    assert seen == ["tea"]

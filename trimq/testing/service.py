@@ -34,6 +34,7 @@ class Service:
         self._app = app
         self._portal = portal
         self._handled = 0
+        self._running = 0
 
     @property
     def mq(self) -> blocking.Client:
@@ -74,7 +75,11 @@ class Service:
 
     async def _count(self, message: Received, call_next: CallNext) -> object:
         self._handled += 1
-        return await call_next(message)
+        self._running += 1
+        try:
+            return await call_next(message)
+        finally:
+            self._running -= 1
 
     async def _drain(self) -> None:
         # A handler may send to a group that was just found idle, so two passes in a row must find nothing.
@@ -114,7 +119,7 @@ class Service:
                 position = positions.get(queue, 0)
                 if position < (end := (await reader.bounds(queue))[1]):  # it may lag behind dropped messages
                     batch = await reader.read(queue, position, max=1, wait=0, filter=wanted)
-                    if batch.messages or batch.next_offset < end:
+                    if batch.messages or batch.next_offset < end or self._running:  # its message may have expired
                         return False
         return True
 
