@@ -30,6 +30,7 @@ from broker.metadata.reused_positions import is_another_message
 from broker.metadata.row_kinds import SENT_BACK
 from broker.metadata.topics import retried_topic
 from broker.producing.send import MAX_RECONSUME_VERSION
+from broker.replication.base import Shortfall
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.server.metrics import Counters
@@ -176,6 +177,9 @@ class SendBackProcessor(Component):
             await self._admission.settle()
             last = self._replicator.visible() - 1  # the copy is no later
             return request.success() if self._replicator.proposals.is_safe(last) else self._stamped(request, last)
+        if not header.request_id and not header.handle:  # its consumer knows no stamps
+            self._admission.require_slaves_for_retry()
+            response.like_send = self._replicator.proposals.next_shortfall is not Shortfall.NO_SLAVES
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:

@@ -157,6 +157,8 @@ class SendProcessor(Component):
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
                 f"consumer group {group} does not exist on this broker: send a heartbeat to create it",
             )
+        if head.sequence is None and not is_import(header.producer_group):
+            self._admission.require_slaves_for_retry()
         own_limit = header.max_reconsume_times if request.version >= MAX_RECONSUME_VERSION else None
         attempt = header.reconsume_times + self._admission.view.tables.locks.held(info.gid)
         state = transition(DeliveryEvent.FAILED, attempt, consumer_policy(retry_policy(info.settings), own_limit))

@@ -130,6 +130,13 @@ class Proposals:
         return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
     @property
+    def next_shortfall(self) -> Shortfall:
+        core = self.core
+        if core is None or core.plain or self._rules.raft_only(core) or not self._rules.short(core):
+            return Shortfall.NONE
+        return _too_few(core)
+
+    @property
     def acknowledges_early(self) -> bool:
         """Whether a single failure can lose an acknowledged entry: a promotion, or the only replica's power loss."""
         core = self.core

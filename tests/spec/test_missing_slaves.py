@@ -10,7 +10,9 @@ from tests.client.helpers.clusters import in_cluster, stored
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import Message, Outcome, SendStatus
 from trimq.celery.confirms import Unconfirmed, send_confirmed
-from trimq.errors import NotStored
+from trimq.errors import BrokerError, NotStored
+from trimq.wire.codes import RequestCode
+from trimq.wire.headers.send import SendBackHeader, SendHeader
 
 
 @in_pair()
@@ -65,3 +67,36 @@ async def test_a_master_that_never_had_a_slave_does_not_wait_for_one(cluster, mq
         async with producer.transaction(Message.of("pay", "order")):
             pass
     assert await stored(mq, "pay") == ["order", "task"]
+
+
+@pytest.mark.parametrize("slave_is", ["down", "frozen"])
+@pytest.mark.parametrize("level", [0, -1], ids=["retry", "dead letter"])
+def test_a_rocketmq_consumer_keeps_a_failed_message_until_the_slave_has_its_copy(slave_is, level):
+    @in_pair()
+    async def scenario(cluster, mq):
+        master, slave = await master_and_slave(cluster, mq)
+        await mq.admin.update_group("g")
+        receipt = await mq.send("pay", "order")
+        message = await mq.admin.message_at(receipt.queue, receipt.offset)
+        request = partial(mq.admin.session.request, f"{master.ip}:10911")
+        back = SendBackHeader(offset=message.position, group="g", delay_level=level, origin_topic="pay")
+        resend = SendHeader(
+            producer_group="inner", topic="%RETRY%g", queue_id=0, sys_flag=0, born_timestamp=1, reconsume_times=1
+        )
+        if slave_is == "down":
+            await slave.kill()
+        else:
+            slave.pause()
+        with pytest.raises(BrokerError):
+            await request(RequestCode.CONSUMER_SEND_MSG_BACK, back.to_ext())
+        await trio.sleep(30)
+        with pytest.raises(BrokerError, match="too few slaves"):  # how Java's consumer goes on after that error
+            await request(RequestCode.SEND_MESSAGE, resend.to_ext(), b"order")
+        if slave_is == "down":
+            await slave.start()
+        else:
+            slave.resume()
+        await trio.sleep(10)
+        await request(RequestCode.CONSUMER_SEND_MSG_BACK, back.to_ext())
+
+    scenario()
