@@ -11,11 +11,10 @@ import trio
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task, on_role_change
 from broker.log.admission import Admission
-from broker.log.requests import OutcomeUnknown
 from broker.metadata import ops
 from broker.metadata.retention_limits import limit_attributes, without_limits
 from broker.metadata.state import GroupState
-from broker.replication.base import RoleEvent
+from broker.replication.base import OutcomeUnknown, RoleEvent
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused
 from trimq.errors import TrimqError

@@ -120,7 +120,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access, scan_ahead
 from broker.server.client_calls import ClientCalls, ClientReach
 from broker.server.dispatcher import Dispatcher
-from broker.server.leader_tasks import LeaderTasks
+from broker.server.leader_tasks import LeaderTasks, outlive_terms
 from broker.server.metrics import Counters, Rates
 from broker.server.routes import RequestRoute, make_routes
 from broker.server.statistics import Statistics
@@ -360,7 +360,7 @@ class Wiring:
         )
         logical.start_task = dispatcher.start_task
         grpc_relay.serve = dispatcher.serve
-        add(LeaderTasks(replicator, counters, self._components))
+        add(LeaderTasks(replicator, self.admission.leader_term, counters, self._components))
         add(self.registration)
         return self._connect(dispatcher, parts, leftovers, grpc, consuming.pop_waits)
 
@@ -814,9 +814,9 @@ class Wiring:
             self.address,
             on_close,
         )
-        services = [
+        services: list[Callable[..., Awaitable[None]]] = [
             partial(scan_ahead, store, self.access),
-            *hooks.background_task.methods(components),
+            *(partial(outlive_terms, task) for task in hooks.background_task.methods(components)),
             grpc.run,
             partial(self.renewal.run, grpc),
         ]

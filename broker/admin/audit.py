@@ -12,9 +12,8 @@ import trio
 
 from broker.auth.rights import ACCOUNT_CODES, creates_like_send, is_administrative
 from broker.log.admission import Admission
-from broker.log.requests import OutcomeUnknown
 from broker.metadata.accounts import Audited
-from broker.replication.base import NotLeading, Overloaded
+from broker.replication.base import NotLeading, OutcomeUnknown, Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.server.request import Refused, Request

@@ -29,7 +29,6 @@ from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from broker.topics.copies import dead_letter, note_first_pop, origin_topic, read_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, transition
-from trimq.errors import first_cause
 from trimq.message import names, properties
 from trimq.message.record import Record, unpack_records
 from trimq.message.retry import DELAY_MAX_S, Failure
@@ -120,11 +119,8 @@ class LeaseExpiry(Component):
     @leader_task
     async def run_term(self) -> None:
         """Expire leases until cancelled, starting with those in the log."""
-        try:
-            async with trio.open_nursery() as nursery:
-                await self._run(nursery)
-        except ExceptionGroup as errors:
-            raise first_cause(errors) from None  # `LeaderTasks` decides by its class
+        async with trio.open_nursery() as nursery:
+            await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
         await self._rebuild()

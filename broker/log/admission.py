@@ -26,13 +26,13 @@ import trio
 from broker.log.charging import with_charges
 from broker.log.leader_term import AdmissionConfig, LeaderTerm, LogReader, as_callback
 from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_resets
-from broker.log.requests import OutcomeUnknown, PutMessage, Refused, Response, no_such_queue, plain_ok
+from broker.log.requests import PutMessage, Refused, Response, no_such_queue, plain_ok
 from broker.log.sends import Sends
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
-from broker.replication.base import EntryFate, NotLeading, Overloaded, Settled, WriteOutcome
+from broker.replication.base import EntryFate, NotLeading, OutcomeUnknown, Overloaded, Settled, Shortfall, WriteOutcome
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
@@ -99,6 +99,14 @@ class Admission:
         """Wait until everything admitted so far is applied on this replica. Raises `NotLeading` if the term ends."""
         if not await self.leader_term.all_applied(self.leader_term.leading):
             raise NotLeading(self.leader_term.owner.leader)
+
+    def require_slaves_for_retry(self) -> None:
+        """Refuse a failed message of a RocketMQ consumer while a promotion could lose it. The consumer then keeps it.
+
+        Those consumers commit past a stored copy, even at a slave that lacks it, whatever the status of their send.
+        """
+        if self.leader_term.owner.next_shortfall is Shortfall.SLAVE_NOT_AVAILABLE:
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "too few slaves are in sync to store a retry: try again")
 
     # --- ops
 

@@ -102,7 +102,7 @@ class LeaderTerm:
         self.on_flush: list[Callable[[], None]] = []
         """Called by `flush`, so that components that write periodically write now."""
         self.on_end: list[Callable[[], None]] = []
-        """Called when a term ends."""
+        """Called in the step that ends a term, so that nothing that needs its view runs afterwards."""
         self.first_ops: list[Callable[[], Iterable[Op]]] = []
         """Each returns ops that precede every request of a term. They are written whatever the backlog."""
         self.readers_of: Callable[[str], Sequence[str]] = lambda _topic: ()
@@ -303,6 +303,7 @@ class _NoOwner:
 
     has_capacity = True
     shortage = ""
+    next_shortfall = Shortfall.NONE
     leader = NO_LEADER
     silence_ms = None
     receipts = Receipts()

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from broker.metadata.ops import Op
-from broker.replication.base import NO_LEADER, EntryFate, KnownLeader, ReplicatorError, Shortfall, WriteOutcome
+from broker.replication.base import EntryFate, KnownLeader, Shortfall, WriteOutcome
 from trimq.errors import BadRequest
 from trimq.message.ids import host_bytes, offset_message_id
 from trimq.remoting.server import Replies, ReplyTo
@@ -27,7 +27,6 @@ __all__ = [
     "MARK_BYTES",
     "NO_HOST",
     "RECORD_BYTES",
-    "OutcomeUnknown",
     "Placed",
     "ProducerSequence",
     "PutMessage",
@@ -191,14 +190,6 @@ def no_such_queue(topic: str, number: int, count: int, kind: str = "queues") -> 
         f"queueId {number} is out of range: topic {topic} has {kind} 0 to {count - 1}",
         Reason.NO_SUCH_QUEUE.ext,
     )
-
-
-class OutcomeUnknown(ReplicatorError):
-    """The change may or may not be in the log. `hint` names the leader, which may know."""
-
-    def __init__(self, hint: KnownLeader = NO_LEADER) -> None:
-        super().__init__("leadership ended before the change was committed: it may or may not take effect")
-        self.hint = hint
 
 
 _SHORT: Final = {

@@ -49,6 +49,7 @@ __all__ = [
     "MemberChangeRefused",
     "MembershipChange",
     "NotLeading",
+    "OutcomeUnknown",
     "Overloaded",
     "PastRole",
     "ProposedEntry",
@@ -178,6 +179,14 @@ class NotLeading(ReplicatorError):
 
     def __init__(self, hint: KnownLeader = NO_LEADER) -> None:
         super().__init__(f"not the leader; leader is {hint.addr or 'unknown'} (term {hint.term})")
+        self.hint = hint
+
+
+class OutcomeUnknown(ReplicatorError):
+    """The change may or may not be in the log. `hint` names the leader, which may know."""
+
+    def __init__(self, hint: KnownLeader = NO_LEADER) -> None:
+        super().__init__("leadership ended before the change was committed: it may or may not take effect")
         self.hint = hint
 
 
@@ -357,6 +366,11 @@ class SourceOwner(Protocol):
     @property
     def has_capacity(self) -> bool:
         """False while too much data is uncommitted or undispatched. New requests must then get SYSTEM_BUSY."""
+        ...
+
+    @property
+    def next_shortfall(self) -> Shortfall:
+        """The shortfall that an entry proposed now would have, as far as that is known in advance."""
         ...
 
     @property
@@ -583,8 +597,8 @@ class Replicator(Protocol):
     async def change(self, change: MembershipChange) -> None:
         """Change the membership, and return when the change is committed.
 
-        Raises MemberChangeRefused if nothing was changed, or NotLeading. After a cancellation, or a NotLeading once the
-        change was proposed, it may still take effect; check `replicas`.
+        Raises MemberChangeRefused if nothing was changed, or NotLeading. After a cancellation or OutcomeUnknown, it may
+        still take effect; check `replicas`.
         """
         ...
 

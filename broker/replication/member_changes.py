@@ -41,6 +41,7 @@ from broker.replication.base import (
     MemberChangeRefused,
     MembershipChange,
     NotLeading,
+    OutcomeUnknown,
     TransferFailed,
 )
 from broker.replication.leadership import Leading, ProgressSignal
@@ -99,7 +100,7 @@ class MemberChanges:
         self._place = place
 
     async def make(self, group: RaftGroup, change: MembershipChange, hint: KnownLeader) -> None:
-        """Propose a change and wait until it is committed. Raises NotLeading or MemberChangeRefused."""
+        """Propose a change and wait until it is committed. Raises NotLeading, MemberChangeRefused or OutcomeUnknown."""
         term = self._leading.term
         results: list[EntryId | Exception] = []
 
@@ -120,7 +121,7 @@ class MemberChanges:
 
         group.call(propose)
         while not results:
-            await self._wait(term, hint)
+            await self._wait(term)
         if isinstance(results[0], Exception):
             raise results[0]
         entry = results[0]
@@ -134,11 +135,11 @@ class MemberChanges:
             },
         )
         while not _committed(group, entry):
-            await self._wait(term, hint)
+            await self._wait(term)
 
-    async def _wait(self, term: int, hint: KnownLeader) -> None:
+    async def _wait(self, term: int) -> None:
         if self._leading.term != term:
-            raise NotLeading(hint)
+            raise OutcomeUnknown  # the next leader may have the entry
         await self._moved.wait()
 
     def _propose(self, core: RaftCore, change: MembershipChange) -> int:

@@ -31,10 +31,11 @@ import trio
 from broker.auth.rights import OPEN
 from broker.hooks import Component, background_task
 from broker.log.plain_sends import PlainSends
-from broker.log.requests import OutcomeUnknown, born_host, leader_ext
+from broker.log.requests import born_host, leader_ext
 from broker.replication.base import (
     EntryFate,
     NotLeading,
+    OutcomeUnknown,
     Overloaded,
     ReplicaRole,
     Replicator,
@@ -437,13 +438,11 @@ class Dispatcher(Component):
         except Overloaded as error:
             return self._refused(request, _busy(error, request.command))
         except OutcomeUnknown as error:
-            return request.respond(
-                ResponseCode.SYSTEM_ERROR, "the outcome is unknown: try again", leader_ext(error.hint)
-            )
+            ext = leader_ext(error.hint) | Reason.OUTCOME_UNKNOWN.ext
+            return request.respond(ResponseCode.SYSTEM_ERROR, "the outcome is unknown: try again", ext)
         except trio.TooSlowError:
-            return request.respond(
-                ResponseCode.SYSTEM_ERROR, f"timed out after {limit_s:g} s and the outcome is unknown: try again"
-            )
+            remark = f"timed out after {limit_s:g} s and the outcome is unknown: try again"
+            return request.respond(ResponseCode.SYSTEM_ERROR, remark, Reason.OUTCOME_UNKNOWN.ext)
         except Exception as error:
             # One request must not cancel the others. An error that breaks the group stops it elsewhere.
             log.exception("request failed", extra={"code": request.command.code, "peer": request.reply.peer})
@@ -516,12 +515,10 @@ class Dispatcher(Component):
         if outcome.result is EntryFate.LOST:
             code = ResponseCode.NOT_STORED if is_trimq else ResponseCode.SERVICE_NOT_AVAILABLE
             return code, ext, "this group has no leader at the moment, nothing was stored: try again"
-        code = ResponseCode.OUTCOME_UNKNOWN if is_trimq else ResponseCode.SYSTEM_ERROR
-        return (
-            code,
-            ext,
-            "the leader was lost before it responded and the outcome is unknown: send the same message again",
-        )
+        remark = "the leader was lost before it responded and the outcome is unknown: send the same message again"
+        if is_trimq:
+            return ResponseCode.OUTCOME_UNKNOWN, ext, remark
+        return ResponseCode.SYSTEM_ERROR, ext | Reason.OUTCOME_UNKNOWN.ext, remark
 
     def _refused(self, request: Request, refusal: Refused) -> bytes:
         return self._refused_frame(request.command.opaque, request.serialize, refusal)

@@ -23,7 +23,6 @@ from broker.auth.rights import DELETE_TOPIC
 from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, leader_task, on_term_begin
 from broker.log.admission import Admission
-from broker.log.requests import OutcomeUnknown
 from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, OffsetsPut, Op, Trim, key_of, queue_of, tid_of
 from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.row_kinds import TRIMMED
@@ -31,6 +30,7 @@ from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.peers import Peers
+from broker.replication.base import OutcomeUnknown
 from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Counters
 from broker.server.request import Refused, Request

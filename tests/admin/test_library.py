@@ -148,7 +148,7 @@ async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, 
             assert (await mq.admin.describe_topic("T")).messages == 2
             with pytest.raises(NoRoute, match="broker-a is down"):
                 await mq.admin.delete_topic("T")
-            with pytest.raises(ChangeFailed, match="applied in broker-b, but not in broker-a"):
+            with pytest.raises(ChangeFailed, match="applied in broker-b, but not confirmed in broker-a"):
                 await mq.admin.update_group("g", enabled=False)
         assert "broker-a" in gaps
 

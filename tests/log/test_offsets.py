@@ -9,9 +9,9 @@ import trio.testing
 from broker.log.leader_term import AdmissionConfig
 from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import ROWS_MAX
-from broker.log.requests import OutcomeUnknown, Refused
+from broker.log.requests import Refused
 from broker.metadata.ops import GroupDel, OffsetsPut, Reset, TopicDel, decode_payload, key_of
-from broker.replication.base import NotLeading
+from broker.replication.base import NotLeading, OutcomeUnknown
 from broker.store.entry import EntryKind
 from tests.support.admission_bench import HOST, LOST, OK, UNKNOWN, Client, Replica
 from trimq.wire.codes import ResponseCode

@@ -17,10 +17,10 @@ from trio.testing import MockClock
 
 from broker.log.admission import Admission
 from broker.log.leader_term import AdmissionConfig, AdmissionStatistics
-from broker.log.requests import OutcomeUnknown, Refused
+from broker.log.requests import Refused
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
-from broker.replication.base import NotLeading, Overloaded
+from broker.replication.base import NotLeading, OutcomeUnknown, Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.store.commit_log import CommitLog, open_commit_log
 from broker.store.entry import Entry

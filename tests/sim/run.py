@@ -18,10 +18,9 @@ import broker.replica
 import broker.store.message_store
 from broker.config import BrokerConfig
 from broker.replica import Replica
-from broker.replication.base import GroupFailed
 from broker.replication.replicator import RaftReplicator
 from broker.store.entry import Entry
-from broker.store.errors import EntryDamaged, StoreError
+from broker.store.errors import EntryDamaged
 from broker.store.message_store import StoreConfig
 from raft.core import InvariantBroken, RaftCore
 from tests.sim.features.mix import Mix, settings_of
@@ -32,6 +31,7 @@ from tests.sim.owed import Owed
 from tests.sim.plan import Plan
 from tests.sim.workload import Workload
 from tests.sim.world import SimNode, World
+from tests.support.bugs import bug_in
 from trimq.sim.deterministic import Trace, VirtualClock, run_deterministic
 
 __all__ = ["Result", "simulate"]
@@ -303,15 +303,6 @@ REACHED_BY_LOG: Mapping[str, str] = {
     "leader is ready": "leader ready",
 }
 """The coverage state that each log message indicates."""
-BUG_MESSAGES = (
-    "group failed and was stopped; the process keeps running",
-    "replica failed with an internal error",
-    "dispatch stopped",
-    "request failed",
-    "a background task failed and will be restarted",
-    "cannot compact a queue, will retry",
-)
-"""Log messages that indicate a bug, unless a disk error caused them."""
 QUARANTINED = "dead-lettered a message that cannot be processed"
 
 
@@ -335,7 +326,7 @@ class _IntoTrace(logging.Handler):
         if record.exc_info and record.exc_info[1] is not None:
             cause = _cause(record.exc_info[1])
             self._trace("error", _text(cause))
-            if message in BUG_MESSAGES and not isinstance(cause, OSError | StoreError | GroupFailed | SafetyViolation):
+            if bug_in(record) is not None and not isinstance(cause, SafetyViolation):
                 kind = "invariant" if isinstance(cause, InvariantBroken) else "bug"
                 self._oracle.note(f"{kind}: {message}: {_text(cause)}")
 

@@ -23,11 +23,12 @@ import trio
 from broker.config import Peer
 from broker.metadata.groups import settings_of
 from tests.spec.deployment import SECRET, Deployment, Setup
+from tests.support.bugs import run_simulation
 from trimq.admin.accounts import rights_of
 from trimq.admin.session import ChangeFailed
 from trimq.errors import TrimqError
 from trimq.remoting.client import open_remoting_client
-from trimq.sim import SimNode, Simulation, run_simulation
+from trimq.sim import SimNode, Simulation
 from trimq.sim.cluster import CLIENT_PORT, PEER_PORT
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command

@@ -16,9 +16,10 @@ from unittest.mock import patch
 
 import trio
 
+from tests.support.bugs import run_simulation
 from trimq import DeadLetter, Received, Retry, Start
 from trimq.errors import first_cause
-from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim import SimSettings, Simulation
 
 MESSAGES = 100
 INVISIBLE_S = 6

@@ -15,10 +15,11 @@ import trio
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.recovery import campaign, recover
+from tests.support.bugs import run_simulation
 from trimq import Start
 from trimq.admin.placement import Placement
 from trimq.errors import TrimqError, first_cause
-from trimq.sim import Simulation, run_simulation
+from trimq.sim import Simulation
 
 TOPIC = "orders"
 

@@ -21,9 +21,10 @@ import trio
 
 from tests.client.helpers.jobs import ONE, fill, opening
 from tests.spec.deployment import Deployment, Setup, simulated_tools
+from tests.support.bugs import run_simulation
 from trimq import Client, Received
 from trimq.errors import BrokerError, first_cause
-from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim import SimSettings, Simulation
 
 MODES = ("pop", "ordered pop", "push", "ordered push", "keyed pop")
 OUTCOMES = ("ack", "retry", "retry", "retry late", "release", "release late", "hold", "hold")

@@ -22,8 +22,9 @@ from tests.spec.model import LITE, Violation
 from tests.spec.reached import counting
 from tests.spec.stage import GROUPS, Stage
 from tests.spec.steps import LITE_STEPS, STEPS, CheckLag, CreateParent, CreateTopic, Finish, JoinLite, Step
+from tests.support.bugs import run_simulation
 from trimq.errors import first_cause
-from trimq.sim import Simulation, run_simulation
+from trimq.sim import Simulation
 
 Patch = Callable[[], AbstractContextManager[object]]
 LIMIT_S = 3600

@@ -19,9 +19,10 @@ from broker.env import Env
 from broker.metadata.ops import key_of
 from broker.replication import fence
 from broker.stopped_stores import open_stopped
+from tests.support.bugs import run_simulation
 from trimq import Start
 from trimq.errors import TrimqError, first_cause
-from trimq.sim import SimNode, SimSettings, Simulation, run_simulation
+from trimq.sim import SimNode, SimSettings, Simulation
 from trimq.sim.cluster import CLIENT_IP, CLIENT_PORT, NAMESRV_IP
 
 GROUP = "broker-a"

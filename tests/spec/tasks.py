@@ -19,10 +19,11 @@ import trio
 from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SEGMENT_BYTES, Deployment, Setup, simulated_tools
 from tests.spec.recovery import campaign
+from tests.support.bugs import run_simulation
 from trimq import Message, Queue, RetryPolicy
 from trimq.app import App, JobFailed, Task
 from trimq.errors import TrimqError, first_cause
-from trimq.sim import Simulation, run_simulation
+from trimq.sim import Simulation
 
 STEPS = 14
 ATTEMPTS = 3

@@ -22,11 +22,12 @@ import trio
 import trimq
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
+from tests.support.bugs import run_simulation
 from trimq import outbox
 from trimq.errors import TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
-from trimq.sim import Simulation, run_simulation
+from trimq.sim import Simulation
 
 PAGE = Path(__file__).parents[2] / "docs" / "topics.md"
 KINDS = {

@@ -25,7 +25,7 @@ from trimq.admin.session import (
     replicas,
 )
 from trimq.client.routes import LEADER_ID
-from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
+from trimq.errors import BadRequest, BrokerError, ConnectFailed, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.plural import plural
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
 from trimq.wire.body.route import BrokerData, KVTable
@@ -40,6 +40,7 @@ from trimq.wire.headers.group import (
     TransferLeaderHeader,
     TrustLogHeader,
 )
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "LAG_BYTES",
@@ -482,18 +483,8 @@ async def replication(session: Session, address: str) -> Replication:
 
 async def change_members(session: Session, view: GroupReport, header: ChangeMembersHeader, wait_s: float) -> Membership:
     """Apply one membership change, retrying for `wait_s` while there is no leader or a learner is catching up."""
-    deadline = anyio.current_time() + wait_s
-    while True:
-        try:
-            ext = (await query_group(session, view, RequestCode.CHANGE_GROUP_MEMBERS, header.to_ext())).ext
-            return Membership(
-                *([node for node in ext.get(key, "").split(",") if node] for key in ("voters", "learners"))
-            )
-        except BrokerError as error:
-            later = error.code in (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE)
-            if not later or anyio.current_time() >= deadline:
-                raise
-        await anyio.sleep(RETRY_S)
+    ext = (await query_group(session, view, RequestCode.CHANGE_GROUP_MEMBERS, header.to_ext(), wait_s)).ext
+    return Membership(*([node for node in ext.get(key, "").split(",") if node] for key in ("voters", "learners")))
 
 
 async def is_trimq(session: Session, address: str) -> bool:
@@ -627,27 +618,65 @@ async def own_status(session: Session, addr: str, group: str = "") -> tuple[Grou
     return declared, own
 
 
-async def query_group(session: Session, view: GroupReport, code: int, ext: Mapping[str, str]) -> Command:
-    """Send a request to the leader through the first replica that accepts it. Raises `NoRoute` or `BrokerError`."""
+async def query_group(
+    session: Session, view: GroupReport, code: int, ext: Mapping[str, str], wait_s: float = 0
+) -> Command:
+    """Send a change to the leader, and repeat it for `wait_s` while it may yet succeed.
+
+    Raises `NoRoute` or `BrokerError`. If an attempt may have taken effect, the error says so.
+    """
+    deadline = anyio.current_time() + wait_s
+    errors: list[TrimqError] = []
+    while True:
+        try:
+            return await _through_any_replica(session, view, Command(code=code, ext=dict(ext)), errors)
+        except (BrokerError, NoRoute) as error:
+            if _may_succeed_later(error) and anyio.current_time() < deadline:
+                await anyio.sleep(RETRY_S)
+                continue
+            if not any(map(_may_have_taken_effect, errors)):
+                raise
+            unknown = f"the outcome is unknown: {view.name} has not confirmed the change, which may still take effect"
+            advice, reason = f"check with trimq broker show {view.name}", Reason.OUTCOME_UNKNOWN
+            if isinstance(error, BrokerError):
+                raise BrokerError(error.code, unknown, address=error.address, advice=advice, reason=reason) from error
+            raise NoRoute(f"{error.message}; {unknown}", advice=advice, reason=reason) from error
+
+
+def _may_succeed_later(error: TrimqError) -> bool:
+    is_temporary = isinstance(error, BrokerError) and error.code in (
+        ResponseCode.SYSTEM_BUSY,
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+    )
+    return is_temporary or error.reason == Reason.OUTCOME_UNKNOWN
+
+
+def _may_have_taken_effect(error: TrimqError) -> bool:
+    was_sent = isinstance(error, Disconnected) and not isinstance(error, ConnectFailed)
+    return was_sent or error.reason == Reason.OUTCOME_UNKNOWN
+
+
+async def _through_any_replica(
+    session: Session, view: GroupReport, command: Command, errors: list[TrimqError]
+) -> Command:
+    """Send a request through the first replica that accepts it. Add the error of every attempt to `errors`."""
     failures = []
-    leaderless: BrokerError | None = None
-    refusal: BrokerError | None = None
+    refusals: dict[int, BrokerError] = {}
     for addr in view.addresses:
         try:
-            return await session.request(addr, code, ext)
+            return await session.request(addr, command.code, command.ext)
         except Disconnected as error:
+            errors.append(error)
             failures.append(error.message)
         except BrokerError as error:
+            errors.append(error)
             # Try the next replica: a removed one no longer hears from the leader, and possibly only the replica on this
             # machine accepts admin requests from here, which it forwards to the leader.
-            if error.code == ResponseCode.SERVICE_NOT_AVAILABLE:
-                leaderless = error
-            elif error.code == ResponseCode.NO_PERMISSION:
-                refusal = error
-            else:
+            if error.code not in (ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.NO_PERMISSION):
                 raise
-    if leaderless is not None or refusal is not None:
-        raise leaderless or refusal  # type: ignore[misc]
+            refusals[error.code] = error
+    if refusals:
+        raise refusals.get(ResponseCode.SERVICE_NOT_AVAILABLE) or refusals[ResponseCode.NO_PERMISSION]
     raise NoRoute(f"no replica of {view.name} is responding: {'; '.join(failures)}")
 
 

@@ -89,7 +89,7 @@ class ChangeFailed(TrimqError):
         """The first server's error."""
         applied = ", ".join(each.broker for each in outcomes if each.error is None)
         failed = ", ".join(each.broker for each in outcomes if each.error is not None)
-        where = f"applied in {applied}, but not in {failed}: " if applied else ""
+        where = f"applied in {applied}, but not confirmed in {failed}: " if applied else ""
         super().__init__(where + self.cause.message, advice=self.cause.advice)
 
 

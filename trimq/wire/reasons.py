@@ -59,6 +59,8 @@ class Reason(StrEnum):
     """The message is stored, and waits for a flush or for slaves. A repeat succeeds once they have it."""
     NOT_LEADER = "not_leader"
     """The replica stopped leading after the request had reached it."""
+    OUTCOME_UNKNOWN = "outcome_unknown"
+    """The request may have taken effect, or may yet do so."""
     DISK_FULL = "disk_full"
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"

@@ -30,7 +30,7 @@ from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.change_times import DELETIONS_MAX
 from broker.metadata.ops import LEVEL_4
 from broker.metadata.state import GroupState
-from broker.replication.base import NotLeading, Overloaded
+from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.server.request import Refused, Request
@@ -122,7 +122,7 @@ class Reconciler(Component):
             problem = await self._catch_up(group, address, peer)
         except Denied as error:
             problem = error.message
-        except (TrimqError, NotLeading, Overloaded) as error:
+        except (TrimqError, Overloaded) as error:
             peer.failures += 1
             if peer.failures == FAILURES_MAX:
                 problem = str(error)

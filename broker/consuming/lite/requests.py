@@ -37,7 +37,7 @@ from broker.metadata.state import Deleted, GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.peers import Peers
-from broker.replication.base import NotLeading, Overloaded
+from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
@@ -129,9 +129,6 @@ class LiteProcessor(Component):
                 self._tasks.start_soon(self._sweep_groups)
                 self._tasks.start_soon(self._delete_left_rows)
                 await self._follow_groups()
-        except* NotLeading:
-            self._tasks = None
-            await trio.sleep_forever()  # the term has ended, so this task is about to be cancelled
         finally:
             self._tasks, self._started = None, trio.Event()
             self._groups.clear()

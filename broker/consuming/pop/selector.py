@@ -31,7 +31,7 @@ from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import ALL, Selection
-from broker.hooks import Component, on_role_change
+from broker.hooks import Component
 from broker.index import Index
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
@@ -39,7 +39,6 @@ from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.state import Deleted
 from broker.metadata.subscriptions import Subscription as StoredSubscription
-from broker.replication.base import RoleEvent
 from broker.server.metrics import Counters
 from broker.server.request import Refused
 from broker.store.message_store import Found
@@ -118,6 +117,7 @@ class PopSelector(Component):
         """The least recently used comes first."""
         self._cached_by_name: Index[str, Pair] = Index()
         admission.state.on_deleted.append(self._deleted)
+        admission.leader_term.on_end.append(self._forget_term)
 
     def subscription(self, group: str, topic: str) -> Subscription:
         """Return a subscription, and create its consumer group if necessary. Raises `Refused`."""
@@ -474,13 +474,11 @@ class PopSelector(Component):
             wait.query_only,
         )
 
-    @on_role_change
-    def role_changed(self, event: RoleEvent) -> None:
-        if not self._admission.admitting:
-            self._cached.clear()
-            self._cached_by_name.clear()
-            self._skipped.clear()
-            self._full.clear()
+    def _forget_term(self) -> None:
+        self._cached.clear()
+        self._cached_by_name.clear()
+        self._skipped.clear()
+        self._full.clear()
 
 
 def _has_fixed_start(record: StoredSubscription, cursor: Cursor, queue: Queue) -> bool:

@@ -22,11 +22,11 @@ from broker.consuming.pop.parts import Fetch, Gathered
 from broker.consuming.pop.responses import TYPES, PopResponses
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import SLICE, PopWaits, PopWaking
-from broker.hooks import Component, background_task, on_accounts_changed, on_role_change
+from broker.hooks import Component, background_task, on_accounts_changed
 from broker.log.admission import Admission
 from broker.log.requests import Response, leader_ext
 from broker.metadata.leases import Lease, LeaseState
-from broker.replication.base import NotLeading, Overloaded, RoleEvent
+from broker.replication.base import NotLeading, Overloaded
 from broker.replication.forwarding import ForwardReply
 from broker.server.metrics import Counters
 from broker.server.request import QueueElsewhere, Refused, Request
@@ -77,6 +77,7 @@ class PopServer(Component):
         self._dismiss, self._dismissed = trio.open_memory_channel[list[PopWait]](math.inf)
         cursors.on_available.append(self.waking.visible_again)
         cursors.on_settled.append(self.waking.settled)
+        admission.leader_term.on_end.append(self._end_held)
 
     def serve(self, wait: PopWait, *, may_hold: bool = True) -> bool:
         """Respond with messages, or else hold the pop or send an empty response. Return False if it is now held."""
@@ -224,12 +225,11 @@ class PopServer(Component):
             async for wait in Sliced(waits, SLICE):
                 self._respond(wait, ResponseCode.POLLING_TIMEOUT, "accounts changed")
 
-    @on_role_change
-    def role_changed(self, event: RoleEvent) -> None:
-        """End the held pops when this replica loses leadership, so that their clients retry at the new leader."""
-        if not self._admission.admitting:
-            for wait in self.waits.take_all():
-                self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the leader changed", leader_ext(event.leader))
+    def _end_held(self) -> None:
+        """End the held pops with the term, so that their clients retry at the new leader."""
+        leader = leader_ext(self._admission.leader_term.owner.leader)
+        for wait in self.waits.take_all():
+            self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the leader changed", leader)
 
 
 def _why_empty(wait: PopWait) -> str:

@@ -17,7 +17,7 @@ import trio
 
 from broker.consuming.long_poll import HeldRequests
 from broker.consuming.pop.subscription import Pair, PopWait
-from broker.hooks import Component, background_task, on_queues_changed, on_topics_changed
+from broker.hooks import Component, leader_task, on_queues_changed, on_topics_changed
 from broker.index import Index
 from broker.log.admission import Admission
 from broker.metadata.ops import tid_of
@@ -126,12 +126,11 @@ class PopWaking(Component):
         self._runnable[pair] = None
         self._wake.set()
 
-    @background_task
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    @leader_task
+    async def run_term(self) -> None:
         """Serve held pops until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sweep)
-            task_status.started()
             while True:
                 await self._wake.wait()
                 self._wake = trio.Event()

@@ -6,8 +6,8 @@ from math import inf
 import trio
 
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
+from tests.support.bugs import run_simulation
 from trimq.admin.accounts import rights_of
-from trimq.sim import run_simulation
 
 RIGHTS = [*rights_of(send=["*"], read=["*"], use=["*"]), ("Topic:*", "Create"), ("Group:*", "Create")]
 

@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
+from tests.support.bugs import run_simulation
 from trimq import Client, Message, Queue
 from trimq.admin.placement import Placement
 from trimq.admin.session import Session
 from trimq.client.requests import BrokerApi
 from trimq.message.names import LOGICAL_GROUP
-from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim import SimSettings, Simulation
 from trimq.sim.cluster import CLIENT_IP, NAMESRV
 from trimq.wire.body.route import MappingDetail, MappingItem
 from trimq.wire.codes import RequestCode

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
-from trimq.sim import run_simulation
+from tests.support.bugs import run_simulation
 from trimq.sim.cluster import SimClock
 
 
