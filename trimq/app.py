@@ -410,14 +410,13 @@ class App:
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
             host = Host(self._resources, self._middleware, workers, self._call_timed_job, self._on_exit)
-            handlers = {
-                name: (dispatcher(group, readers[name], run, host), group.concurrency)
-                for name, group in self._groups.items()
-            }
+            handlers: dict[str, tuple[CallNext, int]] = {}
             for name, group in self._groups.items():
                 filters = {topic: handler.filter for topic, handler in group.handlers.items()}
                 opening = (client.pop if group.pop else client.subscribe)(filters, group=name, **group.options)
-                run.consumers.append(await stack.enter_async_context(opening))
+                consumer: PushConsumer | PopConsumer = await stack.enter_async_context(opening)
+                run.consumers.append(consumer)
+                handlers[name] = dispatcher(group, readers[name], run, host, consumer._retry_policy), group.concurrency
             if self._monitor is not None:
                 self._monitor.watch(run.consumers)
                 handlers = {name: (self._monitor.counting(name, call), most) for name, (call, most) in handlers.items()}

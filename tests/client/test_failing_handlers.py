@@ -1,6 +1,7 @@
 """What callers and operators learn when a handler of an `App` fails, in simulated clusters."""
 
 from datetime import timedelta
+from logging import Formatter
 
 import pydantic
 import pytest
@@ -91,15 +92,18 @@ async def test_a_send_that_is_not_awaited_fails_its_handler(cluster, mq):
             notify.send()
         elif how == "send":
             app.mq.send("out", how)
+        elif how == "returned":
+            return [app.mq.send("out", how)]
         else:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(app.mq.send, "out", how)
+        return None
 
     async with app.open():
-        for how in ("task", "send", "in a nursery"):
+        for how in ("task", "send", "returned", "in a nursery"):
             await mq.send("t", how)
         await trio.sleep(2)
-    assert ["did not await a send" in reason for reason in await reasons(mq)] == [True, True]
+    assert ["did not await a send" in reason for reason in await reasons(mq)] == [True] * 3
     assert await stored(mq, "out") == ["in a nursery"]
 
 
@@ -160,3 +164,40 @@ async def test_a_logical_queues_retry_without_room_for_its_topic_can_be_rejected
         await (await anext(jobs)).retry()
         await (await anext(jobs)).dead_letter("refused")
     assert await stored(mq, "%DLQ%g") == ["x"]
+
+
+@pytest.mark.parametrize("kind", ["task", "def task", "timeout", "push", "ordered", "pop", "DeadLetter"])
+def test_only_the_final_failure_is_an_error_and_has_its_traceback(kind, caplog):
+    """Error trackers such as Sentry report the records from ERROR up."""
+    twice = RetryPolicy(max_attempts=2, delays=[1])
+
+    def fail() -> None:
+        raise KeyError("lamp")
+
+    async def handle(message: Received) -> None:
+        try:
+            fail()
+        except KeyError as error:
+            if kind == "DeadLetter" and message.attempt == 2:
+                raise DeadLetter("no lamps") from error
+            raise
+
+    async def job() -> None:
+        if kind == "timeout":
+            await trio.sleep_forever()
+        fail()
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        app, task = App(cluster.connect), None
+        if kind.endswith("task") or kind == "timeout":
+            task = app.task(retry=twice, timeout=3)(fail if kind == "def task" else job)
+        else:
+            app.on("t", group="g", retry=twice, pop=kind == "pop", ordered=kind == "ordered")(handle)
+        async with app.open():
+            await (mq.send("t", "x") if task is None else task.send())
+            await trio.sleep(30)
+
+    scenario()
+    (record,) = [each for each in caplog.records if each.levelname == "ERROR"]
+    assert ("sleep_forever" if kind == "timeout" else 'raise KeyError("lamp")') in Formatter().format(record)

@@ -18,7 +18,7 @@ async def attempts_within(seconds, jobs):
     return attempts
 
 
-@pytest.mark.parametrize("second", ["retry", "release", "dead_letter"])
+@pytest.mark.parametrize("second", ["retry", "release"])
 @pytest.mark.parametrize("mode", ["subscribe", "pop"])
 @simulate(seeds=1, settings=ONE)
 async def test_nothing_undoes_an_acknowledgement(sim, mode, second):

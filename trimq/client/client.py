@@ -33,6 +33,7 @@ from trimq.client.routes import split_addresses
 from trimq.client.table import Table, open_table
 from trimq.client.timing import interrupt_in
 from trimq.client.tracing import TRACE_GROUP, Tracer, run_tracer
+from trimq.client.unreached import Unreached
 from trimq.env import Clock, Network
 from trimq.errors import BadRequest, ConnectFailed, NoRoute
 from trimq.message.names import check_topic
@@ -213,7 +214,10 @@ async def open_client(
             _traced(instance, trace),
             open_producer(instance, ProducerOptions()) as sender,
         ):
-            yield Client(instance, sender)
+            try:
+                yield Client(instance, sender)
+            finally:
+                await instance.feature(Unreached).close()
     except BaseExceptionGroup as group:
         interrupt = interrupt_in(group)
         if interrupt is None:

@@ -77,9 +77,9 @@ class HandlerQueue:
         self._attempts_max = own_limit(options)
         self._readers = readers
         self._running = running
-        self._retries = Retries(instance, options)
+        self.retries = Retries(instance, options)
         self._tasks = tasks
-        self._guard = CrashGuard(self, holds.flush, self._retries, tasks)
+        self._guard = CrashGuard(self, holds.flush, self.retries, tasks)
         self._commit_soon = holds.flush_soon
         self._loose: set[tuple[QueueLease, int]] = set()  # membership only
         """The messages that the application has received, but neither settled nor begun a block for."""
@@ -201,7 +201,7 @@ class HandlerQueue:
         if not self._received_any and messages:
             self._received_any, self._first = True, messages[0]
             self._tasks.start_soon(self._watch_first)
-        self._retries.prefetch(lease.reader.queue, self._tasks)
+        self.retries.prefetch(lease.reader.queue, self._tasks)
         self._running.pulled(lease.reader, len(messages))
         self._bytes_held += sum(len(message.body) for message in messages)
         if not self._options.ordered and lease.history.delayed is None:
@@ -411,15 +411,17 @@ class HandlerQueue:
     # Outcomes other than success
 
     async def send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
-        await self._store_outcome(lease, message, partial(self._send_back, lease, message, after, cause))
+        if not lease.process.is_finished(message.offset):  # otherwise it was acknowledged first
+            await self._store_outcome(lease, partial(self._send_back, lease, message, after, cause))
 
     async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        await self._store_outcome(lease, message, partial(self._dead_letter, lease, message, cause))
+        if lease.process.dropped:  # it was acknowledged, so no other owner gets it. The consumer may have closed
+            await self.retries.dead_letter(message, cause, request_id=self.retries.new_request_id())
+        else:
+            await self._store_outcome(lease, partial(self._dead_letter, lease, message, cause))
 
-    async def _store_outcome(self, lease: QueueLease, message: Received, store: Callable[[], Awaitable[None]]) -> None:
+    async def _store_outcome(self, lease: QueueLease, store: Callable[[], Awaitable[None]]) -> None:
         """Store an outcome in a task that survives the caller's cancellation. The queue is kept for it."""
-        if lease.process.is_finished(message.offset):
-            return  # it was acknowledged first
         ended, errors = anyio.Event(), list[Exception]()
 
         async def run() -> None:
@@ -443,17 +445,17 @@ class HandlerQueue:
 
     async def _send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
         self._running.handled(message, ok=False)
-        policy = await self._retries.policy(message)
+        policy = await self.retries.policy(message)
 
         async def fail_by_current_policy() -> bool:
             try:
-                current = await self._retries.policy(message, must_be_current=True)
+                current = await self.retries.policy(message, must_be_current=True)
             except TrimqError:
                 return False
             await self._fail(lease, message, after, cause, current)
             return True
 
-        if policy.is_last(message.attempt) and self._retries.is_outdated(message.queue):
+        if policy.is_last(message.attempt) and self.retries.is_outdated(message.queue):
             self._keep_trying(lease, message, fail_by_current_policy)  # its limit may have been raised
         else:
             await self._fail(lease, message, after, cause, policy)
@@ -470,11 +472,11 @@ class HandlerQueue:
             await self._offer_later(lease, message, delay_s)
         else:
             delay = None if after is None else min(after, RETRY_MAX)
-            send = partial(self._retries.send_back, message, policy, delay, cause, self._retries.new_request_id())
+            send = partial(self.retries.send_back, message, policy, delay, cause, self.retries.new_request_id())
             await self._send_patiently(lease, message, send, due=self._now() + delay_s)
 
     async def _dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        send = partial(self._retries.dead_letter, message, cause, request_id=self._retries.new_request_id())
+        send = partial(self.retries.dead_letter, message, cause, request_id=self.retries.new_request_id())
         await self._send_patiently(lease, message, send, due=None)
 
     async def _send_patiently(

@@ -29,7 +29,7 @@ from trimq.message.retry import Failure
 from trimq.wire.headers.pop import FAILED, STARTED
 from trimq.wire.pop import Popped
 
-__all__ = ["ALONE_WAIT_S", "LATE_OUTCOME_S", "Lease", "Leases", "Suspects"]
+__all__ = ["ALONE_WAIT_S", "EARLY", "LATE_OUTCOME_S", "REQUESTS_AT_ONCE", "Lease", "Leases", "Suspects"]
 
 log = library_log(__name__)
 
@@ -167,13 +167,17 @@ class Lease:
         else:
             self.done = await self._hide(after_s, release=True)
 
-    async def store_dead_letter(self, retries: Retries, message: Received, cause: Failure) -> None:
-        """Store the message's dead letter. Unless that leaves the lease `done`, an acknowledgement must follow."""
+    async def store_dead_letter(self, retries: Retries, message: Received, cause: Failure, request_id: int = 0) -> None:
+        """Store the message's dead letter. Unless that leaves the lease `done`, an acknowledgement must follow.
+
+        With a `request_id`, the letter does not depend on the lease.
+        """
         await self.close()
         if not self._has_dead_letter:
             # Use the replica group that delivered it, because the route's owner of a logical queue may be stale.
             popped = replace(message, queue=Queue(message.queue.topic, self.group, message.queue.id))
-            self.done = (await retries.dead_letter(popped, cause, (self.stored_in, self.handle))).acknowledged
+            lease = None if request_id else (self.stored_in, self.handle)
+            self.done |= (await retries.dead_letter(popped, cause, lease, request_id)).acknowledged
             self._has_dead_letter = True
 
     async def _change(self, seconds: float, *, event: str = "") -> bool:

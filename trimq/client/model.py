@@ -586,7 +586,10 @@ class Received(Message):
         await self._return(partial(self._home.suspend, self, _pause(after)))
 
     async def dead_letter(self, reason: str = "") -> None:
-        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`."""
+        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`.
+
+        This also works after `ack`, for a message that must not run twice.
+        """
         await self._return(partial(self._home.dead_letter, self, Failure(reason)))
 
     async def _fail(self, cause: Failure, after: timedelta | None = None) -> None:

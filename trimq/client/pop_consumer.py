@@ -35,11 +35,13 @@ from trimq.client.retries import own_limit
 from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
+from trimq.client.unreached import Unreached
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL
+from trimq.message.retry import RetryPolicy
 from trimq.wire.body.heartbeat import ConsumerData
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.headers.pop import COUNT_MAX
@@ -502,6 +504,11 @@ class PopConsumer:
         self._outstanding.withdraw()
         self._pollers.stop()
 
+    async def _retry_policy(self, message: Received) -> RetryPolicy:
+        """Return the policy that decides about a failed message. Raises `TrimqError` if it is unknown."""
+        replica_group = owner_of(message).group
+        return await self._outstanding.retries.policy(message, replica_group=replica_group, must_be_current=True)
+
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages. Only once."""
         if self._has_left:
@@ -552,6 +559,7 @@ async def open_pop_consumer(
     async with open_background() as tasks:
         consumer = make(instance, options, tasks)
         try:
+            await instance.feature(Unreached).hand_back(options.group)
             await consumer._discover()
             instance.add_consumer(consumer)
             stop_responding = instance.feature(AdminRequests).add_report(options.group, consumer._running_info)

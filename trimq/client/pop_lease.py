@@ -32,6 +32,7 @@ from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.time_limit import stop_timer
 from trimq.client.timing import map_concurrently
+from trimq.client.unreached import Unreached
 from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import DLQ_PREFIX
@@ -415,31 +416,34 @@ class Outstanding(Leases):
             )
 
     async def close(self) -> None:
-        """Release the unseen messages and those that `run` has cancelled. The others time out as attempts."""
+        """Release the unseen messages and those that `run` has cancelled. Started ones time out as attempts."""
         self.withdraw()
-        batches = [batch.unstarted() for batch in self._received]
-        not_reached = [message for rest, _ in batches for message in rest]
-        unclear = [lease for _, some in batches for lease in map(owner_of, some) if lease.can_become_suspect]
-        for lease in unclear:
-            self.unreported.pop(lease, None)
-        for message in (*self._interrupted.values(), *not_reached):
-            if (lease := owner_of(message)).is_open:
+        unreached = self.instance.feature(Unreached)
+        for batch in self._received:
+            not_reached, unclear = batch.unstarted()
+            hand_backs = {lease: lease.release_unreached for lease in map(owner_of, not_reached)}
+            hand_backs |= {
+                lease: lease.leave_as_suspect for lease in map(owner_of, unclear) if lease.can_become_suspect
+            }
+            for lease, hand_back in hand_backs.items():
+                self.unreported.pop(lease, None)
+                unreached.keep(self.group, lease, self.invisible_s, hand_back)
+        for lease, message in self._interrupted.items():
+            if lease.is_open:
                 self.unreported.pop(lease, None)
                 self._withdrawn.append(message)
         with anyio.CancelScope(shield=True):  # each has its own time limit
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.release_unseen)
                 tasks.start_soon(self.report_starts, [*self.unreported])
-                for lease in unclear:
-                    tasks.start_soon(lease.leave_as_suspect)
 
 
 class PopLease(Lease):
     """The lease on one message of a pop consumer. It is the `MessageOwner` of that message."""
 
     __slots__ = (
-        "_all", "_is_acknowledged", "_queued", "arrived", "batch", "can_become_suspect", "entered_at", "has_failed",
-        "has_outcome", "is_last", "order", "pipeline", "received", "stale_at",
+        "_all", "_is_acknowledged", "_letter_id", "_queued", "arrived", "batch", "can_become_suspect", "entered_at",
+        "has_failed", "has_outcome", "is_last", "order", "pipeline", "received", "stale_at",
     )  # fmt: skip
 
     def __init__(
@@ -456,6 +460,7 @@ class PopLease(Lease):
         """Whether an earlier attempt from its present queue has failed."""
         self.can_become_suspect = popped.awaits_start and not popped.is_suspect
         self.has_outcome = self._is_acknowledged = False
+        self._letter_id = 0
         self.is_last = False
         """Whether it is a suspect whose last attempt is about to start, or has started."""
         self.order: Hashable | None = None
@@ -514,8 +519,8 @@ class PopLease(Lease):
     # --- acknowledging
 
     async def acknowledge(self, message: Received) -> bool:
-        if self.done:
-            return self._is_acknowledged
+        if self.done and self._is_acknowledged:  # after a release, the broker knows whether it is too late
+            return True
         self._is_acknowledged = True
         self._all.prefetch.finished(self.arrived, self._settling())
         if (pipeline := self.pipeline) is not None:  # if an extension replaces the handle, `ack_alone` waits for it
@@ -666,7 +671,14 @@ class PopLease(Lease):
             await _despite_cancellation(partial(self._return, after.total_seconds(), failed=False))
 
     async def dead_letter(self, message: Received, cause: Failure) -> None:
-        await _despite_cancellation(partial(self._dead_letter, message, cause))
+        store = self._dead_letter_acknowledged if self._is_acknowledged else self._dead_letter
+        await _despite_cancellation(partial(store, message, cause))
+
+    async def _dead_letter_acknowledged(self, message: Received, cause: Failure) -> None:
+        """The lease may have ended, so it cannot tell the broker that a request is a repeat. An id does."""
+        self._letter_id = self._letter_id or self._all.retries.new_request_id()
+        await self.store_dead_letter(self._all.retries, message, cause, request_id=self._letter_id)
+        await self.acknowledge(message)
 
     async def _fail(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         if self.done:
@@ -731,11 +743,22 @@ class PopLease(Lease):
         finally:
             self._all.suspects.ended(self)
 
-    async def leave_as_suspect(self) -> None:
-        """Time out now without using an attempt. The next delivery reports its start, and so does use one."""
-        with anyio.move_on_after(ACK_GRACE_S), suppress(TrimqError):
-            await self._return_successors(0, failed=False)
-            await self._change(0, event=ABANDONED)
+    @property
+    def _is_unreached(self) -> bool:
+        return self.is_open and self.received is not None and self in self.received.waiting
+
+    async def release_unreached(self, after_s: float) -> None:
+        if self._is_unreached:
+            with suppress(TrimqError):  # then it times out
+                await self._return_successors(after_s, failed=False)
+                await self.give_back(after_s, failed=False)
+
+    async def leave_as_suspect(self, after_s: float) -> None:
+        """Time out without using an attempt. The next delivery reports its start, and so does use one."""
+        if self._is_unreached:
+            with suppress(TrimqError):
+                await self._return_successors(after_s, failed=False)
+                await self._change(after_s, event=ABANDONED)
 
     def take_back_start(self, message: Received) -> None:
         """Release a suspect as patiently as an outcome is reported. If its start is stored, a timeout would bury it."""

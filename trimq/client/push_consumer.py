@@ -31,6 +31,7 @@ from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
 from trimq.logs import library_log
 from trimq.message.names import check_topic
+from trimq.message.retry import RetryPolicy
 from trimq.wire.body.heartbeat import ConsumerData, SubscriptionData
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.headers.client import ALL_TOPICS
@@ -358,6 +359,10 @@ class PushConsumer:
         self._changes.notify(change)
 
     # Shutdown
+
+    async def _retry_policy(self, message: Received) -> RetryPolicy:
+        """Return the policy that decides about a failed message. Raises `TrimqError` if it is unknown."""
+        return await self._delivery.retries.policy(message, must_be_current=True)
 
     def stop(self) -> None:
         """Stop delivering messages, which ends `run` and all iteration."""

@@ -267,7 +267,7 @@ class QueueLease:
             await self.sink.send_back(self, message, after, cause)
 
     async def dead_letter(self, message: Received, cause: Failure) -> None:
-        if not self.process.dropped:
+        if not self.process.dropped or self.process.is_finished(message.offset):
             await self.sink.dead_letter(self, message, cause)
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:

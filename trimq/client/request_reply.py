@@ -25,21 +25,22 @@ from trimq.client.bodies import CONTENT_TYPE
 from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
 from trimq.client.model import BodyReader, DeadLetter, Message, Receipt, Received, Retry, Suspend
-from trimq.client.retries import DEFAULT_DELAYS
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, RequestFailed, TrimqError
 from trimq.message import properties
 from trimq.message.compression import decompress
 from trimq.message.names import reply_topic
-from trimq.message.retry import DEFAULT_POLICY, Failure, RetryPolicy
+from trimq.message.retry import Failure, RetryPolicy
 from trimq.message.sysflag import COMPRESSED
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command
 from trimq.wire.headers.send import PushReplyHeader, SendHeader
 
-__all__ = ["PendingReplies", "Reply", "refuse_late_retry", "send_reply"]
+__all__ = ["PendingReplies", "PolicyOf", "Reply", "refuse_late_retry", "send_reply"]
 
 log = logging.getLogger(__name__)
+
+PolicyOf = Callable[[Received], Awaitable[RetryPolicy]]
 
 REPLY_PRODUCER = "TRIMQ_REPLY"
 """The producer group under which replies are sent."""
@@ -194,30 +195,35 @@ async def send_reply(
     await _deliver(instance, instance.routes.owner(request.queue), header, outgoing.body)
 
 
-async def refuse_late_retry(
-    instance: Instance, request: Received, error: Exception, policy: RetryPolicy | None
-) -> None:
-    """If a failed request would not run again while its sender waits, tell the sender, and raise `DeadLetter`."""
-    timeout_ms, policy = request.all_properties.get(properties.TTL, ""), policy or DEFAULT_POLICY
-    if isinstance(error, Suspend) or not timeout_ms.isdecimal():
+async def refuse_late_retry(instance: Instance, request: Received, error: Exception, policy_of: PolicyOf) -> None:
+    """If a failed request would not run again while its sender waits, tell the sender, and raise `DeadLetter`.
+
+    A request whose sender has not been told takes the course of any other message.
+    """
+    timeout_ms = request.all_properties.get(properties.TTL, "")
+    if isinstance(error, Suspend) or not timeout_ms.isdecimal() or ACCEPTS_ERRORS not in request.all_properties:
         return
-    delay_s = policy.delay_after(request.attempt)
-    if isinstance(error, Retry) and error.after is not None:
-        delay_s = error.after.total_seconds()
     left_s = (request.born_ms + int(timeout_ms) - instance.clock.wall_ms()) / 1000
-    is_final = isinstance(error, DeadLetter) or policy.is_last(request.attempt)
-    if not is_final and (DEFAULT_DELAYS[0] if delay_s is None else delay_s) < left_s:
+    if left_s <= 0:
         return
     cause = Failure.of(error)
     reason = f"{cause.error_type}: {cause.reason}"
-    if ACCEPTS_ERRORS in request.all_properties and left_s > 0:
-        with anyio.move_on_after(min(left_s, instance.default_timeout)), suppress(TrimqError):
-            await send_reply(instance, request, b"failed", tag=None, own={ERROR: reason})
-    if not is_final:
-        log.warning(
-            "request failed, and its sender will not wait for a retry", extra={"id": request.id}, exc_info=error
-        )
-        raise DeadLetter(f"no time was left to retry the request: {reason}") from error
+    with anyio.move_on_after(min(left_s, instance.default_timeout)), suppress(TrimqError):
+        delay_s = _retry_delay_s(request, error, await policy_of(request))
+        if delay_s is not None and delay_s < left_s:
+            return
+        await send_reply(instance, request, b"failed", tag=None, own={ERROR: reason})
+        if delay_s is not None:
+            raise DeadLetter(f"no time was left to retry the request: {reason}") from error
+
+
+def _retry_delay_s(request: Received, error: Exception, policy: RetryPolicy) -> float | None:
+    """Return the time until the next attempt, or None if there is none."""
+    if isinstance(error, DeadLetter) or policy.is_last(request.attempt):
+        return None
+    if isinstance(error, Retry) and error.after is not None:
+        return error.after.total_seconds()
+    return policy.delay_after(request.attempt) or 0
 
 
 _COPIED = (properties.CORRELATION_ID, properties.REPLY_TO_CLIENT, properties.TTL)

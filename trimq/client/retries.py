@@ -136,9 +136,10 @@ class Retries:
                 raise
             await self._api.send_dead_letter(self._group, message, cause)
             response = SendBackResponse()
-        log.warning(
+        log.error(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
+            exc_info=cause.error,
         )
         return response
 

@@ -2,17 +2,18 @@
 
 Such a call does nothing. Python only warns about it, so the handler would succeed and its message would be
 acknowledged. The mistake is easiest to make in a plain `def` handler, which cannot use `await` at all.
+
+A coroutine that something still refers to may be awaited later, so only one that was dropped counts as a mistake.
 """
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
-
-import anyio.lowlevel
 
 from trimq.client.callbacks import as_async, is_async
 from trimq.client.model import Received, raise_if_outcome
@@ -21,8 +22,8 @@ __all__ = ["Calls", "as_handler", "call_checked", "is_in_handler", "noted", "not
 
 Calls: TypeAlias = list[Coroutine[Any, Any, object]]
 
-PASSES_TO_START = 2
-"""A new task has taken its first step after this many passes of the event loop."""
+_ONLY_LISTED = next(map(sys.getrefcount, [object()]))
+"""The count that `map` sees for an object to which only its list refers."""
 
 _message_calls: ContextVar[Calls] = ContextVar("message_calls")
 """The coroutines that the current handler has created by calling its message's methods."""
@@ -51,7 +52,7 @@ async def noting(handle: Callable[[], Awaitable[object]], mistake: str) -> objec
         holder.clear()
         _handler_calls.reset(token)
     if calls:
-        await require_awaited(calls, mistake)
+        require_awaited(calls, result, mistake)
     return result
 
 
@@ -69,20 +70,21 @@ def recording(function: Callable[..., Any], calls: Calls) -> Callable[..., Any]:
     return call
 
 
-async def require_awaited(calls: Calls, mistake: str) -> None:
-    """Raise `TypeError(mistake)` if one of the coroutines was neither started nor given to a task."""
-    if not _unstarted(calls):
-        return
-    for _ in range(PASSES_TO_START):
-        await anyio.lowlevel.cancel_shielded_checkpoint()
-    if forgotten := _unstarted(calls):
-        for call in forgotten:
-            call.close()
+def require_awaited(calls: Calls, result: object, mistake: str) -> None:
+    """Raise `TypeError(mistake)` if a handler has dropped or returned one of these coroutines unstarted."""
+    references = list(map(sys.getrefcount, calls))
+    returned = result if isinstance(result, list | tuple) else [result]
+    forgotten = [
+        call
+        for call, count in zip(calls, references, strict=True)
+        if inspect.getcoroutinestate(call) == inspect.CORO_CREATED
+        and (count == _ONLY_LISTED or any(call is each for each in returned))
+    ]
+    calls.clear()
+    for call in forgotten:
+        call.close()
+    if forgotten:
         raise TypeError(mistake)
-
-
-def _unstarted(calls: Calls) -> Calls:
-    return [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
 
 
 def _recorded(method: Callable[..., Any]) -> Any:  # Any: it overrides a method of any signature
@@ -113,8 +115,9 @@ async def call_checked(call: Callable[[], Awaitable[object]], message: Received)
     finally:
         object.__setattr__(message, "__class__", Received)
         _message_calls.reset(token)
-    await require_awaited(
+    require_awaited(
         calls,
+        result,
         "a plain `def` handler cannot await the message's methods: raise trimq.Retry, Suspend or DeadLetter, "
         "call anyio.from_thread.run(message.reply, body), or write `async def`",
     )

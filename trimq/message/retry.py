@@ -135,6 +135,8 @@ class Failure:
     reason: str = ""
     error_type: str = ""
     """The class of the handler's exception."""
+    error: BaseException | None = field(default=None, compare=False, repr=False)
+    """The exception itself, for the consumer's log."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "reason", _property_value(self.reason, REASON_MAX))
@@ -148,7 +150,7 @@ class Failure:
         except Exception:  # a broken __str__ must not crash the consumer
             reason = ""
         own = kind.__module__ == "builtins" or kind.__module__.startswith("trimq.")
-        return cls(reason, kind.__qualname__ if own else f"{kind.__module__}.{kind.__qualname__}")
+        return cls(reason, kind.__qualname__ if own else f"{kind.__module__}.{kind.__qualname__}", error)
 
 
 def _property_value(text: object, max_bytes: int) -> str:

@@ -18,7 +18,7 @@ from trimq.client.callbacks import call_in_thread
 from trimq.client.handlers import CLOSE_GRACE_S
 from trimq.client.mistakes import needs_asyncio
 from trimq.client.model import Filter, Received, raise_if_outcome
-from trimq.client.request_reply import refuse_late_retry
+from trimq.client.request_reply import PolicyOf, refuse_late_retry
 from trimq.client.unawaited import Calls, call_checked, noting, recording, require_awaited
 from trimq.message.names import DLQ_PREFIX
 from trimq.message.properties import DLQ_REASON
@@ -74,7 +74,9 @@ class Host:
     """Stops the application, if it has the process to itself."""
 
 
-def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host) -> CallNext:
+def dispatcher(
+    group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host, policy_of: PolicyOf
+) -> CallNext:
     """Return the consumer group's handler, which dispatches each message to the function for its topic."""
     supply = partial(host.resources.get, opened=run.resources)
     has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
@@ -118,7 +120,7 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
                     ' start it with `trimq run`, or call app.run(backend="asyncio")'
                 ) from error
             if message.wants_reply:
-                await refuse_late_retry(run.client.instance, message, error, group.retry)
+                await refuse_late_retry(run.client.instance, message, error, policy_of)
             raise
         if not has_outputs:
             return
@@ -182,7 +184,7 @@ async def _let_finish(call: Callable[[], Awaitable[object]]) -> object:
 async def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> object:
     calls: Calls = []
     result = await middleware(message, recording(call_next, calls))
-    await require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
+    require_awaited(calls, result, "a middleware did not await call_next: write `return await call_next(message)`")
     return raise_if_outcome(result)
 
 
@@ -199,5 +201,5 @@ async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> ob
     result = await in_thread(call)
     if inspect.isawaitable(result):
         result = await result
-    await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
+    require_awaited(calls, result, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
