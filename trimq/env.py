@@ -15,7 +15,17 @@ from typing import Any, Final, Protocol, runtime_checkable
 import anyio
 import trio
 
-__all__ = ["BROKEN", "Addressed", "Clock", "Network", "NonBlockingStream", "Stream", "StreamHandler", "TaskStatus"]
+__all__ = [
+    "BROKEN",
+    "Addressed",
+    "Clock",
+    "Network",
+    "NonBlockingStream",
+    "Resolver",
+    "Stream",
+    "StreamHandler",
+    "TaskStatus",
+]
 
 
 class Clock(Protocol):
@@ -92,6 +102,15 @@ class Network(Protocol):
         Calls `task_status.started` with the bound port once it is listening; port 0 picks a free one. Raises `OSError`
         before that if the address cannot be bound.
         """
+        ...
+
+
+@runtime_checkable
+class Resolver(Protocol):
+    """A network that has host names."""
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return a name's IPv4 addresses, or else its IPv6 addresses. Raises `OSError`."""
         ...
 
 

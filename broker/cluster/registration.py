@@ -52,6 +52,7 @@ from trimq.errors import TrimqError
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.address_page import REFRESH_S
+from trimq.remoting.server_list import RESOLVE_S, ServerList
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.registration import body_crc32
@@ -274,7 +275,7 @@ class Registration(Component):
         self._advertised = AdvertisedTopics(state, config)
         """The topics under the configuration that was in force when the last whole table was begun."""
         self._servers = {address: _Server() for address in config.namesrv}
-        self._listed = config.namesrv
+        self._listed = ServerList(client, config.namesrv)
         """The name servers from the configuration or from the address page."""
         self._settings_updated = trio.Event()
         self._changed = trio.Event()
@@ -375,14 +376,22 @@ class Registration(Component):
         async with trio.open_nursery() as nursery:
             self._set_servers(nursery)
             if self._look_up is not None:
-                nursery.start_soon(self._keep_resolving, nursery, self._look_up)
+                nursery.start_soon(self._follow_page, nursery, self._look_up)
+            if self._look_up is not None or self._listed.has_names:
+                nursery.start_soon(self._follow_names, nursery)
             task_status.started()
             while True:
                 await self._settings_updated.wait()
                 self._settings_updated = trio.Event()
                 self._set_servers(nursery)
 
-    async def _keep_resolving(self, nursery: trio.Nursery, look_up: Callable[[], Awaitable[Sequence[str]]]) -> None:
+    async def _follow_names(self, nursery: trio.Nursery) -> None:
+        while True:
+            await self._listed.resolve()
+            self._set_servers(nursery)
+            await trio.sleep(RESOLVE_S)
+
+    async def _follow_page(self, nursery: trio.Nursery, look_up: Callable[[], Awaitable[Sequence[str]]]) -> None:
         """Poll the address page for name servers, keeping the last list while the page is unreachable."""
         declared: tuple[str, ...] = ()
         while True:
@@ -395,12 +404,13 @@ class Registration(Component):
             else:
                 if addresses != declared:
                     log.info("using name servers from the address page", extra={"addresses": ";".join(addresses)})
-                    declared = self._listed = addresses
+                    declared = addresses
+                    self._listed.replace(addresses)
                     self._set_servers(nursery)
             await trio.sleep(REFRESH_S if declared else RETRY_S)
 
     def _set_servers(self, nursery: trio.Nursery) -> None:
-        addresses = (*self._listed, *in_force(self._config, self._state).cluster_namesrv)
+        addresses = (*self._listed.addresses, *in_force(self._config, self._state).cluster_namesrv)
         for address in [each for each in self._following if each not in addresses]:
             self._following.pop(address).cancel()
             self._servers.pop(address, None)

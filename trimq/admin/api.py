@@ -38,7 +38,7 @@ class Admin(TopicAdmin, GroupAdmin, MessageAdmin, DeadLetterAdmin, HistoryAdmin,
 
 
 def _direct(admin: Admin) -> Session:
-    return Session(admin._instance.remoting, ";".join(admin.session.namesrvs))
+    return Session(admin._instance.remoting, ";".join(admin.session.listed.given))
 
 
 @asynccontextmanager

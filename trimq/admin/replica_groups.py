@@ -322,6 +322,7 @@ class BrokerAdmin(AdminBase):
                 "changed"
             )
 
+        await self.session.listed.resolve()
         return await self.session.apply(change, {address: address for address in self.session.namesrvs})
 
     async def create_replica_group(self, name: str, hosts: Sequence[str], *, preferred: str = "") -> dict[str, str]:

@@ -593,7 +593,7 @@ async def _follow_page(page: str, network: Network, namesrv: NameServers) -> Non
         except TrimqError as error:
             log.info("cannot read the address page", extra={"page": page, "error": error})
             continue
-        if set(addresses) != set(namesrv.addresses):
+        if set(addresses) != set(namesrv.listed.given):
             log.info("name server addresses changed", extra={"page": page, "addresses": ";".join(addresses)})
             namesrv.replace(addresses)
 

@@ -48,6 +48,7 @@ from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.client import SCHEMES, RemotingClient
+from trimq.remoting.server_list import ServerList
 from trimq.typed_values import name_servers
 from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -316,7 +317,8 @@ class NameServers:
     """The name servers of one cluster."""
 
     def __init__(self, addresses: Sequence[str], remoting: RemotingClient, rng: random.Random) -> None:
-        self.addresses = tuple(addresses)
+        self.listed = ServerList(remoting, addresses)
+        self.addresses = self.listed.addresses
         self.advertised: dict[str, str] = {}
         """Maps a broker's own address to the one in routes, where they differ for this client's network."""
         self.on_better: Callable[[], None] = lambda: None
@@ -333,26 +335,44 @@ class NameServers:
 
     def replace(self, addresses: Sequence[str]) -> None:
         """Replace the list of name servers. The current one stays in use if it is in the new list."""
-        current = self.addresses[self._current]
-        self.addresses = tuple(addresses)
-        self._current = self.addresses.index(current) if current in self.addresses else 0
+        self.listed.replace(addresses)
+        self._take_addresses()
+
+    def _take_addresses(self) -> None:
+        current, self.addresses = self.addresses[self._current], self.listed.addresses
+        if current in self.addresses:
+            self._current = self.addresses.index(current)
+        else:
+            self._current = self._rng.randrange(len(self.addresses))
+
+    async def resolve(self) -> None:
+        await self.listed.resolve()
+        self._take_addresses()
 
     async def request(self, command: Command) -> Command:
         """Try each name server in turn, and return the first response. Raises `NoRoute` if none responds."""
         self._loop.require_current()
-        failures: list[str] = []
-        for _ in self.addresses:
-            addr = self.addresses[self._current]
+        if self.listed.is_unresolved:
+            await self.resolve()
+        failures: dict[str, str] = {}
+        while untried := [addr for addr in self._from_current() if addr not in failures]:
+            addr = untried[0]
+            self._current = self.addresses.index(addr)
             try:
                 with anyio.fail_after(RESPONSE_TIMEOUT_S):
                     return self._note_addresses(addr, await self._remoting.invoke(addr, command))
             except Disconnected as error:
-                failures.append(error.message)
+                failures[addr] = error.message
             except TimeoutError:
-                failures.append(f"{addr} did not respond within {RESPONSE_TIMEOUT_S:g} s")
-                self._remoting.close_channel(addr, failures[-1])  # to a dead host it would stay open for minutes
+                failures[addr] = f"{addr} did not respond within {RESPONSE_TIMEOUT_S:g} s"
+                self._remoting.close_channel(addr, failures[addr])  # to a dead host it would stay open for minutes
             self._current = (self.addresses.index(addr) + 1 if addr in self.addresses else 0) % len(self.addresses)
-        raise no_name_server(*failures)
+            if failures.keys() >= set(self.addresses):
+                await self.resolve()  # they may have come back at other addresses
+        raise no_name_server(*failures.values())
+
+    def _from_current(self) -> tuple[str, ...]:
+        return self.addresses[self._current :] + self.addresses[: self._current]
 
     async def avoid_cut_off(self) -> None:
         """Change to another name server when it knows more than the current one. Runs until cancelled."""
@@ -361,6 +381,7 @@ class NameServers:
                 await self._doubted.wait()
             await anyio.sleep(COMPARE_PAUSE_S)  # in an election, a cut-off name server would seem to know more
             self._doubted, absent, self._absent = anyio.Event(), sorted(self._absent), set()
+            await self.resolve()
             if len(self.addresses) > 1:
                 await self._look_for_leaders()
                 if absent:

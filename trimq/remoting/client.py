@@ -22,12 +22,13 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, TypeAlias
 
 import anyio
 import anyio.abc
 
-from trimq.env import Network, Stream
+from trimq.env import Network, Resolver, Stream
 from trimq.errors import ConnectFailed, Disconnected, ProtocolError
 from trimq.remoting.outbox import Outbox
 from trimq.remoting.tls import ServerTls, open_tls, tls_of
@@ -316,6 +317,8 @@ class RemotingClient:
     ) -> None:
         self.detours: dict[str, str] = {}
         """Maps a possibly unreachable host to a fallback host that forwards its ports."""
+        self.names: dict[str, str] = {}
+        """For each address that `each_address` has found, the host name that its certificate must have."""
         self._network = network
         self._tls = tls
         self._credentials = credentials
@@ -389,6 +392,30 @@ class RemotingClient:
             raise ConnectFailed(attempt.error.message if attempt.error else "") from attempt.error
         return attempt.channel
 
+    def is_named(self, addr: str) -> bool:
+        """Return whether an address has a host name that this client's network can resolve."""
+        try:
+            ip_address(self._target(addr)[0])
+        except ValueError:
+            return isinstance(self._network, Resolver)
+        except ConnectFailed:
+            pass  # a request reports it
+        return False
+
+    async def each_address(self, addr: str) -> list[str]:
+        """Return a named address once for each IP address, or itself if it has one, or [] if it does not resolve."""
+        assert isinstance(self._network, Resolver)
+        scheme, separator, rest = addr.rstrip("/").rpartition("://")
+        host, port = split_addr(rest)
+        ips: list[str] = []
+        with anyio.move_on_after(CONNECT_S), suppress(OSError):
+            ips = await self._network.resolve(host)
+        if len(ips) == 1:
+            return [addr]
+        found = [f"{scheme}{separator}{ip}:{port}" for ip in ips]
+        self.names.update(dict.fromkeys(found, host))
+        return found
+
     def close_channel(self, addr: str, reason: str) -> None:
         """Drop the connection to `addr`; the next call opens a new one."""
         channel = self._channels.get(addr)
@@ -428,6 +455,7 @@ class RemotingClient:
         try:
             with anyio.fail_after(CONNECT_S):
                 stream, host = await self._reach(host, port)
+                host = self.names.get(addr, host)
                 if self._tls is not None:
                     context = self._tls.context() if isinstance(self._tls, ServerTls) else self._tls
                     stream = await open_tls(stream, context, host)

@@ -250,7 +250,16 @@ def _naming(host: str) -> Iterator[None]:
         raise OSError(f"invalid host name {host}") from None
 
 
-class TrioNetwork:
+class _SystemResolver:
+    async def resolve(self, host: str) -> list[str]:
+        with _naming(host):
+            found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        # A server that has both kinds must not count twice.
+        found = [each for each in found if each[0] == socket.AF_INET] or found
+        return sorted({address[0] for *_, address in found})
+
+
+class TrioNetwork(_SystemResolver):
     """TCP under Trio."""
 
     async def connect(self, host: str, port: int) -> Stream:
@@ -287,7 +296,7 @@ class TrioNetwork:
             task_status.started(bound)
 
 
-class AnyioNetwork:
+class AnyioNetwork(_SystemResolver):
     """TCP for clients, under whichever event loop is running."""
 
     async def connect(self, host: str, port: int) -> Stream:

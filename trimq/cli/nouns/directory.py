@@ -32,7 +32,7 @@ def directory_of(admin: Admin, path: Path) -> ClusterDirectory:
     from trimq.deploy.directory import ClusterDirectory
 
     found = ClusterDirectory(path)
-    if set(found.name_servers).isdisjoint(admin.session.namesrvs):
+    if set(found.name_servers).isdisjoint(admin.session.listed.given):
         raise BadRequest(f"{path} is for another cluster, or the address is outdated: run . {path / 'admin.env'}")
     return found
 
