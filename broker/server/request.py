@@ -19,7 +19,7 @@ from trimq.remoting.server import ReplyTo
 from trimq.wire.body.fastjson import bare_keys
 from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode, SerializeType
 from trimq.wire.command import Command, encode_response
-from trimq.wire.reasons import Reason
+from trimq.wire.reasons import ANY_REPLICA, Reason
 from trimq.wire.requests import TypedRequest
 
 if TYPE_CHECKING:
@@ -140,8 +140,11 @@ def success(typed: TypedRequest[Header]) -> bytes:
     return encode_response(typed.opaque, typed.serialize, ResponseCode.SUCCESS, NO_EXT)
 
 
-def require_local(request: Request, what: str, allowed: Sequence[str]) -> None:
-    """Raise `Refused` unless the request comes from this machine, or from one of the `allowed` networks."""
+def require_local(request: Request, what: str, allowed: Sequence[str], *, is_forwarded: bool = True) -> None:
+    """Raise `Refused` unless the request comes from this machine, or from one of the `allowed` networks.
+
+    If followers forward it to the leader, the refusal says so, since the client may be on a follower's machine.
+    """
     peer = request.reply.peer
     if not is_local(peer, request.reply.local, allowed):
         log.warning("administration refused", extra={"request": what, "peer": peer})
@@ -149,5 +152,5 @@ def require_local(request: Request, what: str, allowed: Sequence[str]) -> None:
             ResponseCode.NO_PERMISSION,
             f"{what} from {host_of(peer)} is refused: it deletes data or changes configuration, which is allowed "
             f"only from the broker's host; {remote_advice(request.reply.local)}, or add your address to adminAllowFrom",
-            Reason.HOST_NOT_ALLOWED.ext,
+            Reason.HOST_NOT_ALLOWED.ext | ({ANY_REPLICA: "true"} if is_forwarded else {}),
         )

@@ -109,7 +109,7 @@ def make_routes(
         if declared.decoder is not None:
             made = RequestRoute(declared.needs, declared.right, decode=declared.decoder, hot=handler)
         else:
-            slow = _local_only(handler, access, admin_allow) if declared.destructive else handler
+            slow = _local_only(handler, declared.needs, access, admin_allow) if declared.destructive else handler
             made = RequestRoute(declared.needs, declared.right, slow=slow, pool=getattr(pools, declared.pool))
         for code in declared.codes:
             if routes.setdefault(code, made) is not made:
@@ -117,13 +117,13 @@ def make_routes(
     return routes
 
 
-def _local_only(handler: Slow, access: Access, allowed: Sequence[str]) -> Slow:
+def _local_only(handler: Slow, needs: Needs, access: Access, allowed: Sequence[str]) -> Slow:
     """Restrict a handler to local and allowed addresses. A forwarded request has those of its client's connection."""
 
     async def serve(request: Request) -> bytes | None:
         name = code_name(request.command.code)
         if access.trusts_by_address:
-            require_local(request, name, allowed)
+            require_local(request, name, allowed, is_forwarded=needs in (Needs.ADMITTING, Needs.READY))
         about = {key: request.ext[key] for key in ("topic", "groupName", "group") if key in request.ext}
         log.info("administration", extra={"request": name, "peer": request.reply.peer, **about})
         return await handler(request)

@@ -45,13 +45,9 @@ class ClientSession(Session):
 
     def __init__(self, instance: Instance) -> None:
         super().__init__(instance.remoting, "")
+        self.listed = instance.namesrv.listed
         self._instance = instance
         self._down: set[str] = set()
-
-    @property
-    def namesrvs(self) -> list[str]:
-        """The client's current name servers. They can change if the client fetches them from a URL."""
-        return list(self._instance.namesrv.addresses)
 
     async def _at_leader(self, group: str, command: Command, ok: Iterable[int]) -> Command:
         if command.code in LISTS:
@@ -66,6 +62,7 @@ class ClientSession(Session):
                 if error._is_unconfirmed or self._instance.routes.group(group).leader:
                     raise
                 raise _NoLeader(f"replica group {group} has no leader") from error
+        response = await self._through_own_machine(group, command, response)
         if response.code in ok:
             return response
         if response.code == ResponseCode.INVALID_PARAMETER:

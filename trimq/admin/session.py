@@ -19,9 +19,19 @@ import anyio
 
 from trimq.client.routes import COMPARE_PAUSE_S, COMPARE_TIMEOUT_S
 from trimq.client.timing import map_concurrently
-from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down, no_name_server
+from trimq.errors import (
+    BrokerError,
+    ConnectFailed,
+    Denied,
+    Disconnected,
+    NoRoute,
+    TrimqError,
+    group_is_down,
+    no_name_server,
+)
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
+from trimq.remoting.server_list import ServerList
 from trimq.remoting.system import TrioNetwork
 from trimq.remoting.transfers import TRANSFER_S, outlast_transfer
 from trimq.typed_values import name_servers
@@ -30,7 +40,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
 from trimq.wire.paging import all_pages, starts_paging
-from trimq.wire.reasons import Reason, broker_error
+from trimq.wire.reasons import ANY_REPLICA, Reason, broker_error
 from trimq.wire.signature import Credentials
 
 __all__ = [
@@ -161,7 +171,7 @@ class Session:
 
     def __init__(self, client: RemotingClient, namesrv: str) -> None:
         self._client = client
-        self._namesrvs = name_servers(namesrv)
+        self.listed = ServerList(client, name_servers(namesrv))
         self._avoided: set[str] = set()
         self._compared_at = -inf
 
@@ -197,8 +207,22 @@ class Session:
     async def _at_address(self, addr: str, command: Command, ok: Iterable[int]) -> Command:
         send = partial(outlast_transfer, partial(self._invoke, addr))
         response = await (all_pages(send, command) if starts_paging(command) else send(command))
+        response = await self._through_own_machine(addr, command, response)
         if response.code not in ok:
             raise broker_error(response, addr)
+        return response
+
+    async def _through_own_machine(self, target: str, command: Command, response: Command) -> Command:
+        """If a replica has refused a change because of this host, repeat it at the others. One may be on this host."""
+        if ANY_REPLICA not in response.ext or not self.namesrvs:
+            return response
+        for name, group in (await self.cluster()).brokerAddrTable.items():
+            if target == name or target in group.brokerAddrs.values():
+                for address in sorted(group.brokerAddrs.values()):
+                    with suppress(ConnectFailed):
+                        other = await outlast_transfer(partial(self._invoke, address), command)
+                        if ANY_REPLICA not in other.ext:
+                            return other
         return response
 
     async def _invoke(self, addr: str, command: Command) -> Command:
@@ -253,7 +277,7 @@ class Session:
     @property
     def namesrvs(self) -> list[str]:
         """The addresses of all name servers. They share no state, so a change must be sent to each."""
-        return list(self._namesrvs)
+        return list(self.listed.addresses)
 
     @property
     def logged_in(self) -> bool:
@@ -271,12 +295,13 @@ class Session:
     async def as_account(self, user: str, secret: str) -> AsyncIterator[Session]:
         """Open a session with its own connections, logged in as another account."""
         async with self._client.open_sibling(Credentials(user, secret)) as client:
-            yield Session(client, ";".join(self.namesrvs))
+            yield Session(client, ";".join(self.listed.given))
 
     async def request_namesrv(
         self, code: int, ext: Mapping[str, str] | None = None, *, ok: Iterable[int] = (0,)
     ) -> Command:
         """Send a request to the first name server that responds."""
+        await self.listed.resolve()
         failures: list[str] = []
         for addr in sorted(self.namesrvs, key=self._avoided.__contains__):
             try:
@@ -306,7 +331,9 @@ class Session:
             except TrimqError as error:
                 return error
 
-        return dict(zip(self.namesrvs, await in_parallel(self.namesrvs, ask), strict=True))
+        await self.listed.resolve()
+        addresses = self.namesrvs
+        return dict(zip(addresses, await in_parallel(addresses, ask), strict=True))
 
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
         """Return all replica groups and their addresses. Raises `NoRoute` if the named cluster does not exist.
@@ -324,7 +351,7 @@ class Session:
 
     async def _has_better_than(self, known: ClusterInfo) -> bool:
         """Compare the name servers, and return whether the best knows more leaders than are in `known`."""
-        if len(self._namesrvs) < 2 or anyio.current_time() < self._compared_at + COMPARE_PAUSE_S:
+        if len(self.namesrvs) < 2 or anyio.current_time() < self._compared_at + COMPARE_PAUSE_S:
             return False
         tables: dict[str, ClusterInfo] = {}
 
@@ -332,7 +359,7 @@ class Session:
             with anyio.move_on_after(COMPARE_TIMEOUT_S), suppress(TrimqError):
                 tables[address] = await self.cluster_at(address)
 
-        await in_parallel(self._namesrvs, ask)
+        await in_parallel(self.namesrvs, ask)
         self._compared_at = anyio.current_time()
         return self.prefer_best(tables) > known.leader_count
 
@@ -465,7 +492,9 @@ async def open_session(namesrv: str) -> AsyncIterator[Session]:
         through_gateways=namesrv.strip().startswith(SCHEMES),
         **login_of(os.environ),
     ) as client:
-        yield Session(client, namesrv)
+        session = Session(client, namesrv)
+        await session.listed.resolve()
+        yield session
 
 
 async def require_all(namesrv: str, cluster: str | None = None, *, topic: str = "") -> None:

@@ -13,9 +13,20 @@ from trimq.errors import BrokerError
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["FRAGMENTS", "Reason", "broker_error", "is_over_quota", "reason_ext", "reason_of", "rejects_message"]
+__all__ = [
+    "ANY_REPLICA",
+    "FRAGMENTS",
+    "Reason",
+    "broker_error",
+    "is_over_quota",
+    "reason_ext",
+    "reason_of",
+    "rejects_message",
+]
 
 _FIELD: Final = "reason"
+ANY_REPLICA: Final = "anyReplica"
+"""A field beside `HOST_NOT_ALLOWED`: any replica that allows the client's host would forward the request."""
 
 
 class Reason(StrEnum):
