@@ -38,6 +38,7 @@ from trimq.logs import setup
 from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.listening import Descriptors
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
+from trimq.systemd import Systemd
 from trimq.typed_values import address_list
 from trimq.version import full_version
 
@@ -136,6 +137,7 @@ def system_env(seed: str | None = None, replicas: int = 1) -> Env:
 async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround: Surround) -> None:
     """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
     configs = [one.config for one in loaded]
+    systemd = Systemd()
     plain = system_env(arguments.seed, len(configs))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
@@ -146,11 +148,15 @@ async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround
                     nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
+            # Not only once it is ready: the first machine of a cluster has to wait for the others.
+            on_started = partial(nursery.start_soon, systemd.keep_alive)
             if arguments.beside is None and len({config.node_process for config in configs}) > 1:
                 check_configs(configs)
-                await run_processes(_process_arguments(arguments, configs), partial(_print_ready, configs[0]))
+                await run_processes(
+                    _process_arguments(arguments, configs), on_started, partial(_print_ready, configs[0])
+                )
             else:
-                await _serve(configs, arguments.beside, env)
+                await _serve(configs, arguments.beside, env, on_started)
 
 
 def _process_arguments(arguments: argparse.Namespace, configs: Sequence[BrokerConfig]) -> dict[int, list[str]]:
@@ -168,11 +174,14 @@ def _process_arguments(arguments: argparse.Namespace, configs: Sequence[BrokerCo
     return found
 
 
-async def _serve(configs: Sequence[BrokerConfig], beside: Mapping[str, int] | None, env: Env) -> None:
+async def _serve(
+    configs: Sequence[BrokerConfig], beside: Mapping[str, int] | None, env: Env, on_started: Callable[[], None]
+) -> None:
     # Freeze the modules now, while no peer waits for this node. The stores' objects are frozen below.
     quiet_collector()
     async with open_broker(configs, env, beside) as broker:
         quiet_collector()
+        on_started()
         if beside:
             report(STARTED)
         await _wait_until_ready(broker)

@@ -47,30 +47,33 @@ def die_with_parent() -> None:
     threading.Thread(target=wait, name="parent", daemon=True).start()
 
 
-async def run_processes(arguments: Mapping[int, Sequence[str]], on_ready: Callable[[str], None]) -> None:
+async def run_processes(
+    arguments: Mapping[int, Sequence[str]], on_started: Callable[[], None], on_ready: Callable[[str], None]
+) -> None:
     """Keep a broker running for each of the numbered command lines until cancelled, and then stop them gracefully.
 
-    `on_ready` is called once, with the replicas of all processes. Raises `StartError` if one fails at its first start.
+    `on_started` is called when all have opened their stores, and then `on_ready`, with the replicas of all processes.
+    Raises `StartError` if one fails at its first start.
     """
-    ready: dict[int, str] = {}
-
-    def note_ready(number: int, replicas: str) -> None:
-        is_new = number not in ready
-        ready[number] = replicas
-        if is_new and len(ready) == len(arguments):
-            on_ready(", ".join(ready[each] for each in sorted(ready)))
-
+    children = [_Child(arguments[number], number) for number in sorted(arguments)]
     async with trio.open_nursery() as nursery:
-        for number in sorted(arguments):
-            nursery.start_soon(_Child(arguments[number], number, note_ready).keep_running)
+        for child in children:
+            nursery.start_soon(child.keep_running)
+        for child in children:
+            await child.started.wait()
+        on_started()
+        for child in children:
+            await child.ready.wait()
+        on_ready(", ".join(child.replicas for child in children))
 
 
 class _Child:
-    def __init__(self, arguments: Sequence[str], number: int, on_ready: Callable[[int, str], None]) -> None:
+    def __init__(self, arguments: Sequence[str], number: int) -> None:
+        self.started = trio.Event()
+        self.ready = trio.Event()
+        self.replicas = ""
         self._command = [sys.executable, "-P", "-m", "trimq.servers", "broker", *arguments]
         self._number = number
-        self._on_ready = on_ready
-        self._has_started = False
 
     async def keep_running(self) -> None:
         pause_s = RESTART_S
@@ -81,7 +84,7 @@ class _Child:
             except OSError as error:
                 status = str(error)
             was_stopped = isinstance(status, int) and status <= 0
-            if not (self._has_started or was_stopped):
+            if not (self.started.is_set() or was_stopped):
                 raise StartError(f"process {self._number} cannot start (status {status}): see the lines above")
             if trio.current_time() - began > BACKOFF_RESET_S:
                 pause_s = RESTART_S
@@ -131,8 +134,9 @@ class _Child:
             for line in lines:
                 event, _, detail = line.decode(errors="replace").partition(" ")
                 if event == STARTED:
-                    self._has_started = True
+                    self.started.set()
                 elif event == READY:
-                    self._on_ready(self._number, detail)
+                    self.replicas = detail
+                    self.ready.set()
                 elif line:  # an extension has printed it
                     print(line.decode(errors="replace"), flush=True)

@@ -12,7 +12,7 @@ spec:
   template:
     metadata:
       labels: {app: shop-worker}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9100"}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8976"}
     spec:
       # Longer than --shutdown-timeout, so that finished jobs are acknowledged.
       terminationGracePeriodSeconds: 75
@@ -20,12 +20,12 @@ spec:
       containers:
         - name: worker
           image: shop
-          command: [trimq, run, "shop:app", --http, "0.0.0.0:9100", --shutdown-timeout, "60", --max-memory, "400"]
+          command: [trimq, run, "shop:app", --http, "0.0.0.0:8976", --shutdown-timeout, "60", --max-memory, "400"]
           env:
             - {name: NAMESRV_ADDR, value: "trimq-namesrv:9876"}
           envFrom:
             - secretRef: {name: shop-trimq, optional: true}  # TRIMQ_USER and TRIMQ_SECRET
-          ports: [{name: http, containerPort: 9100}]
+          ports: [{name: http, containerPort: 8976}]
           startupProbe:  # five minutes for imports and resources
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2

@@ -16,7 +16,7 @@ import trio
 from click.testing import CliRunner
 
 import trimq
-from broker.admin.http_status import StatusPage, alive
+from broker.admin.http_status import alive
 from broker.config import TlsMode
 from broker.server.access import Access
 from namesrv.config import NamesrvConfig, parse
@@ -29,6 +29,7 @@ from trimq.errors import NoRoute, TrimqError
 from trimq.remoting import self_signed
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import RemotingServer
+from trimq.remoting.status_page import StatusPage
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.remoting.tls import ServerTls, client_context, dialing, open_tls, tls_of
 from trimq.remoting.websocket import PORT_OFFSET

@@ -27,6 +27,7 @@ from tests.broker.support import World, local_config, open_local, open_user
 from tests.support.admission_bench import Replica
 from trimq.errors import ProtocolError, RecordError
 from trimq.message import compression, properties
+from trimq.remoting import status_page
 from trimq.remoting.system import TrioNetwork
 from trimq.wire.body import registration
 from trimq.wire.body.atomic import MESSAGES_MAX, AtomicMessage, decode_atomic, encode_atomic
@@ -183,8 +184,8 @@ def test_the_size_of_a_registration(more: int, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.trio
 async def test_http_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_status, "CONNECTIONS_MAX", 3)
-    page = http_status.StatusPage({"/livez": http_status.alive}, Access({}))
+    monkeypatch.setattr(status_page, "CONNECTIONS_MAX", 3)
+    page = status_page.StatusPage({"/livez": http_status.alive}, Access({}))
     whole = b"GET /livez HTTP/1.1\r\nHost: b\r\n\r\n"
     async with trio.open_nursery() as nursery, AsyncExitStack() as opened:
         port = await nursery.start(partial(page.serve, TrioNetwork(), "127.0.0.1", 0))

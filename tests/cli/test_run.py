@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import runpy
 import signal
+import socket
+import struct
 import sys
+import threading
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
@@ -22,7 +25,7 @@ from tests.support.ports import free_port
 from trimq import RetryPolicy, Start, blocking
 from trimq.app import App, JobFailed
 from trimq.cli.workers import supervisor
-from trimq.cli.workers.pages import PAGES, Status, WorkerStatus
+from trimq.cli.workers.pages import PAGES, Status, WorkerStatus, serving
 from trimq.cli.workers.report import Jobs, Report, Reporter, read_report
 from trimq.platform import resident_bytes
 from trimq.standalone import BrokerThread
@@ -397,3 +400,51 @@ def test_odd_exceptions_of_a_plain_task_fail_only_its_job(mq_app) -> None:
 def test_a_denial_is_shown_before_the_problems_that_it_causes():
     report = Report(problems={"orders": "may not see it"}, denial="may not read orders")
     assert WorkerStatus(1, report, 0).problems == ["may not read orders", "cannot read orders: may not see it"]
+
+
+def test_a_worker_whose_event_loop_hangs_is_replaced_and_shows_where(mq, project: Path) -> None:
+    (project / "billing.py").write_text(SERVICE.replace("await asyncio.sleep", '__import__("time").sleep'))
+    options = ["-n", mq.namesrv, "--max-stall", "5"]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        first = ready(process)
+        client.send("orders", {"seconds": 3600})
+        output = "".join(iter(process.stderr.readline, f"trimq: worker {first} was blocked, restarting\n"))
+        assert 'billing.py", line 10 in bill' in output
+        assert ready(process) != first
+
+
+@pytest.mark.parametrize(
+    ("report", "spared_s", "killed_s"),
+    [
+        (Report(longest_timeout_s=2), 20, 40),
+        (Report(longest_timeout_s=300), 290, 310),
+        (Report(is_stopping=True), 1e6, 0),
+    ],
+)
+def test_a_handler_may_block_for_as_long_as_its_timeout(tmp_path: Path, report, spared_s, killed_s) -> None:
+    worker = supervisor._Worker([sys.executable, "-c", "input()"], "app", tmp_path / "report.json")
+    with worker.process:
+        worker.path.write_bytes(msgspec.json.encode(report))
+        worker.poll()
+        worker.age_s = spared_s
+        assert worker.poll() is None
+        worker.age_s = killed_s
+        assert bool(worker.poll()) == bool(killed_s)
+
+
+def test_the_health_port_outlasts_resets_and_half_requests(capfd) -> None:
+    port, threads = free_port(), threading.active_count()
+    with serving("127.0.0.1", port, lambda: Status([], {}, {}, is_stopping=False)):
+        with ExitStack() as stack:
+            for _ in range(100):
+                client = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                client.sendall(b"GET /livez HTTP/1.0\r\n")
+            assert threading.active_count() <= threads + 2
+        while True:
+            with suppress(ConnectionError):  # until it has seen the resets
+                assert page(port, "/livez")[0] == 200
+                break
+        with pytest.raises(OSError, match="in use"), serving("127.0.0.1", port, dict):
+            pass
+    assert capfd.readouterr().err == ""

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from broker.admin import http_status
 from broker.config import BrokerConfig
 from broker.consuming import clients, long_poll
 from broker.consuming.consumers import LOCKS_MAX
@@ -27,7 +26,7 @@ from namesrv import route_info
 from trimq.grpc import calls, fields
 from trimq.message import compression, properties, tags
 from trimq.message.batch import ELEMENTS_MAX
-from trimq.remoting import gateway, grpc_transport, request_limits
+from trimq.remoting import gateway, grpc_transport, request_limits, status_page
 from trimq.remoting.request_limits import BODY_LIMITS
 from trimq.remoting.server import ServerLimits
 from trimq.remoting.system import connection_limit
@@ -61,7 +60,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     ),
     "idle time": (f"{LIMITS.idle_s:g} s",),
     "concurrent WebSocket handshakes": (f"{gateway.HANDSHAKES_MAX}, each {gateway.HANDSHAKE_S:g} s",),
-    "concurrent HTTP requests": (f"{http_status.CONNECTIONS_MAX}, each {http_status.REQUEST_S:g} s",),
+    "concurrent HTTP requests": (f"{status_page.CONNECTIONS_MAX}, each {status_page.REQUEST_S:g} s",),
     "frame": (size(CONFIG.max_frame_bytes),),
     "header": (size(MAX_HEADER_BYTES),),
     "fields of a header": (f"{request_limits.FIELDS_MAX};", f"{request_limits.NAME_MAX:,}"),

@@ -23,7 +23,7 @@ from wsproto.events import AcceptConnection, BytesMessage, Ping, Request
 import broker.config
 import broker.server.routes  # registers all request headers
 import namesrv.config
-from broker.admin.http_status import StatusPage, alive
+from broker.admin.http_status import alive
 from broker.auth.plain_acl import read_plain_acl
 from broker.filter.selection import FilterError, parse_filter
 from broker.metadata import ops
@@ -65,6 +65,7 @@ from trimq.remoting import proxy_protocol
 from trimq.remoting.address_page import fetch_addresses
 from trimq.remoting.client import split_addr
 from trimq.remoting.gateway import Gateway
+from trimq.remoting.status_page import StatusPage
 from trimq.remoting.unknown_protocols import sniff
 from trimq.remoting.websocket import Codec
 from trimq.typed_text import LineReader, decode, read_properties, read_toml

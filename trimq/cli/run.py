@@ -48,7 +48,7 @@ def _listen_address(_: click.Context, __: click.Parameter, value: str | None) ->
     try:
         return None if value is None else address(f"127.0.0.1:{value}" if value.isdigit() else value)
     except ValueError:
-        raise click.BadParameter(f"expected PORT or HOST:PORT, such as 0.0.0.0:9100, got {value!r}") from None
+        raise click.BadParameter(f"expected PORT or HOST:PORT, such as 0.0.0.0:8976, got {value!r}") from None
 
 
 @click.command("run")
@@ -81,9 +81,21 @@ def _listen_address(_: click.Context, __: click.Parameter, value: str | None) ->
 @click.option(
     "--max-memory", type=click.IntRange(1), metavar="MIB", help="Replace a process that occupies more than this."
 )
+@click.option(
+    "--max-stall",
+    type=click.IntRange(2),
+    metavar="SECONDS",
+    help="Replace a process whose event loop is blocked this long. Default: its longest handler timeout.",
+)
 @click.option("--supervised", type=Path, hidden=True)
 def command(
-    target: str, workers: int, reload: bool, http: tuple[str, int] | None, supervised: Path | None, **given: Any
+    target: str,
+    workers: int,
+    reload: bool,
+    http: tuple[str, int] | None,
+    max_stall: float | None,
+    supervised: Path | None,
+    **given: Any,
 ) -> None:
     """Run the tasks and handlers of a trimq.app.App until Ctrl-C or SIGTERM.
 
@@ -93,7 +105,7 @@ def command(
     \b
     Examples:
       trimq run billing:app --reload
-      trimq run shop.worker:app --workers 4 --http 0.0.0.0:9100 --max-memory 500
+      trimq run shop.worker:app --workers 4 --http 0.0.0.0:8976 --max-memory 500
     """
     from trimq.cli.workers.pages import serving
     from trimq.cli.workers.supervisor import Supervisor
@@ -101,16 +113,18 @@ def command(
     options = _WorkerOptions(**given)
     if options.max_memory and resident_bytes() is None:
         fail("--max-memory needs /proc, which this system lacks; use --max-jobs", 2)
-    if supervised or (workers == 1 and not (reload or http or options.max_jobs or options.max_memory)):
+    has_limit = options.max_jobs or options.max_memory or max_stall
+    if supervised or not (workers > 1 or reload or http or has_limit or "NOTIFY_SOCKET" in os.environ):
         _work(target, options, supervised)
         return
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="trimq-run-")))
         # Without -P, a project's email.py or queue.py would replace the standard module in trimq's own imports.
         safe_path = [] if Path(__file__).parents[2] == Path.cwd() else ["-P"]
-        supervisor = Supervisor(
-            [sys.executable, *safe_path, "-m", "trimq.cli", "run", *options.as_arguments()], target, folder
-        )
+        worker = [sys.executable, *safe_path, "-m", "trimq.cli", "run", *options.as_arguments()]
+        if reload:
+            max_stall = max_stall or math.inf  # a debugger blocks the event loop too
+        supervisor = Supervisor(worker, target, folder, max_stall)
         try:
             if http is not None:
                 stack.enter_context(serving(*http, supervisor.status))
@@ -127,6 +141,7 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
 
     stop, started, reporter = threading.Event(), threading.Event(), None
     if report is not None:
+        supervisor.print_stacks_on_request()
         threading.Thread(target=_stop_at_end_of_input, args=(_take_standard_input(), stop), daemon=True).start()
         reporter = Reporter(report, max_jobs=options.max_jobs, max_bytes=(options.max_memory or 0) << 20)
 

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import socket
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from functools import partial
 from typing import Final
 
 import msgspec
+from anyio.from_thread import start_blocking_portal
 
 from trimq.cli.workers.report import Jobs, Report
 from trimq.prometheus import Family, gauge, histogram, text_lines
+from trimq.remoting.status_page import Query, StatusPage
+from trimq.remoting.system import TrioNetwork
 
-__all__ = ["Status", "WorkerStatus", "serving"]
+__all__ = ["STALLED_S", "Status", "WorkerStatus", "serving"]
 
 STALLED_S: Final = 30.0
 """The age of a report at which its worker's event loop counts as blocked."""
@@ -94,29 +95,15 @@ PAGES: Final = {"/livez": _live, "/readyz": _ready, "/metrics": _metrics}
 
 @contextmanager
 def serving(host: str, port: int, status: Callable[[], Status]) -> Iterator[None]:
-    """Serve the pages in threads. Raises `OSError` if the address cannot be bound."""
+    """Serve the pages in a thread. Raises `OSError` if the address cannot be bound."""
 
-    class Handler(BaseHTTPRequestHandler):
-        timeout = 10
+    async def respond(page: Callable[[Status], tuple[int, str, bytes]], _: Query) -> tuple[int, str, bytes]:
+        return page(status())
 
-        def do_GET(self) -> None:
-            page = PAGES.get(self.path.partition("?")[0])
-            code, kind, body = page(status()) if page else (404, "text/plain", f"try {', '.join(PAGES)}\n".encode())
-            self.send_response(code)
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
-
-        def log_message(self, format: str, *args: object) -> None:
-            """Probes would fill the log."""
-
-    class Server(ThreadingHTTPServer):
-        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-
-    with Server((host, port), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
+    server = StatusPage({path: partial(respond, page) for path, page in PAGES.items()})
+    with start_blocking_portal("trio") as portal:
+        task, _ = portal.start_task(server.serve, TrioNetwork(), host, port)
         try:
             yield
         finally:
-            server.shutdown()
+            task.cancel()

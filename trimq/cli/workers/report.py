@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 from trimq.cli.workers.readiness import PROBE_S, problem_of
+from trimq.client.options import DEFAULT_PROCESS_S, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
 from trimq.client.timing import map_concurrently
@@ -67,6 +68,8 @@ class Report(msgspec.Struct):
     """Whether a broker has yet to confirm the outcome of a popped message."""
     is_stopping: bool = False
     """Whether it takes no more jobs for any reason, such as a signal."""
+    longest_timeout_s: float = 0.0
+    """How long one of its handlers may take. That long it may also block the event loop."""
     is_overdue: bool = False
     """Whether a handler has called `sys.exit`, and the shutdown timeout has passed."""
 
@@ -98,6 +101,13 @@ def read_report(path: Path) -> Report | None:
         return None
 
 
+def _timeout_s(consumer: PopConsumer | PushConsumer) -> float:
+    """Return the time limit of a consumer's handlers, or the default one if they have none."""
+    options = consumer._options
+    limit_s = options.handler_timeout_s if isinstance(options, PushOptions) else options.process_s
+    return float(DEFAULT_PROCESS_S if limit_s is None or limit_s == math.inf else limit_s)
+
+
 class Reporter:
     """The `Monitor` of a supervised worker's application. Its `run` returns when the worker should be replaced."""
 
@@ -112,6 +122,7 @@ class Reporter:
 
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
         self._consumers = consumers
+        self.report.longest_timeout_s = max(map(_timeout_s, consumers), default=0)
 
     def counting(self, group: str, handler: CallNext) -> CallNext:
         jobs = self.report.groups[group] = Jobs()

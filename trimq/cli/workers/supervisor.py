@@ -5,10 +5,12 @@ A worker stops when its standard input closes. That works on every platform, and
 
 from __future__ import annotations
 
+import faulthandler
 import math
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -18,10 +20,11 @@ from pathlib import Path
 from typing import Final
 
 from trimq.cli.output import echo
-from trimq.cli.workers.pages import Status, WorkerStatus
+from trimq.cli.workers.pages import STALLED_S, Status, WorkerStatus
 from trimq.cli.workers.report import Jobs, Report, crowded_flag, read_report
+from trimq.systemd import Systemd
 
-__all__ = ["CANNOT_START", "Supervisor"]
+__all__ = ["CANNOT_START", "Supervisor", "print_stacks_on_request"]
 
 POLL_S: Final = 0.25
 RESTART_POLLS: Final = 4
@@ -30,6 +33,8 @@ LINGER_S: Final = 10.0
 """How long a worker may take to exit after `sys.exit` or a signal, before its successor starts."""
 EXIT_S: Final = 30.0
 """The time that a worker at its limit gets to exit after its last job. A thread may keep it from ever doing so."""
+PAUSED_S: Final = 2.0
+"""After a longer time between two polls the supervisor was paused, and its workers probably with it."""
 CANNOT_START: Final = 3
 """A worker's exit status if it failed before it started consuming."""
 UNWATCHED: Final = {"__pycache__", "node_modules", "site-packages"}
@@ -41,7 +46,9 @@ def _say(text: str) -> None:
 
 
 class _Worker:
-    def __init__(self, command: Sequence[str], target: str, path: Path, cwd: Path | None = None) -> None:
+    def __init__(
+        self, command: Sequence[str], target: str, path: Path, cwd: Path | None = None, max_stall_s: float | None = None
+    ) -> None:
         self.path = path
         self._report: Report | None = None
         arguments = [*command, "--supervised", str(path), "--", target]
@@ -49,8 +56,12 @@ class _Worker:
         self.is_replaced = False
         """Whether it has reached a limit, and has a successor."""
         self._limited_at = math.inf
-        self._seen = 0, time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
-        """The report's modification time, and when that was first noticed. The wall clock may jump."""
+        self.age_s = 0.0
+        """For how long its report has not changed."""
+        self._modified = 0
+        self._polled_at = time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
+        self._max_stall_s = max_stall_s
+        self.was_stalled = False
 
     @property
     def report(self) -> Report | None:
@@ -58,13 +69,13 @@ class _Worker:
         self._report = read_report(self.path) or self._report
         return self._report
 
-    def age_s(self) -> float:
-        """Return for how long its report has not changed. Called at every poll."""
+    def _note_age(self) -> None:
         now = time.monotonic()  # noqa: TID251
+        self.age_s += min(now - self._polled_at, PAUSED_S)
+        self._polled_at = now
         with suppress(OSError):
-            if (modified := self.path.stat().st_mtime_ns) != self._seen[0]:
-                self._seen = modified, now
-        return now - self._seen[1]
+            if (modified := self.path.stat().st_mtime_ns) != self._modified:
+                self._modified, self.age_s = modified, 0.0
 
     def needs_successor(self, report: Report) -> bool:
         """One that is exiting needs it early only if it lingers, because a thread has yet to end."""
@@ -75,17 +86,45 @@ class _Worker:
         return bool(report.leaves_for) and not self.is_replaced and (report.leaves_for != "exit" or lingers)
 
     def poll(self) -> int | None:
-        """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
-        report = self.report if self.age_s() > EXIT_S else None
-        if report is not None and report.is_done and self.process.poll() is None:
+        """Return the exit status, or None. Kill a worker that is stalled, or has finished and does not exit."""
+        self._note_age()
+        report = self.report
+        if report is None or self.process.poll() is not None:
+            return self.process.poll()
+        if report.is_done and self.age_s > EXIT_S:
             _say(f"worker {self.process.pid} does not exit, killing it")
-            self.process.kill()
-            self.process.wait()
+            self._kill()
+        elif not (report.is_done or report.is_stopping) and self.age_s > self._stall_limit_s(report):
+            _say(f"the event loop of worker {self.process.pid} has been blocked for {self.age_s:.0f} s, killing it")
+            self.was_stalled = True
+            self._ask_for_stacks()
+            self._kill()
         return self.process.poll()
+
+    def _stall_limit_s(self, report: Report) -> float:
+        return self._max_stall_s or max(STALLED_S, report.longest_timeout_s)
+
+    def _ask_for_stacks(self) -> None:
+        if sys.platform != "win32":
+            self.process.send_signal(signal.SIGQUIT)
+            time.sleep(POLL_S)  # noqa: TID251
+
+    def _kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+def print_stacks_on_request() -> None:
+    """In a worker, let the supervisor show where the event loop is blocked."""
+    if sys.platform != "win32":
+        faulthandler.register(signal.SIGQUIT, file=2)
 
 
 class Supervisor:
-    def __init__(self, command: Sequence[str], target: str, folder: Path) -> None:
+    def __init__(self, command: Sequence[str], target: str, folder: Path, max_stall_s: float | None = None) -> None:
+        self._max_stall_s = max_stall_s
+        self._systemd = Systemd()
+        self._is_ready = False
         self._command = command
         self._target = target
         self._cwd = Path.cwd()
@@ -95,13 +134,13 @@ class Supervisor:
         self._workers: list[_Worker] = []
         self._signals = self._missing = 0
         self._ended: dict[str, Jobs] = {}
-        self._restarts = dict.fromkeys(("exit", "jobs", "memory", "timeout"), 0)
+        self._restarts = dict.fromkeys(("exit", "jobs", "memory", "timeout", "stall"), 0)
         self._lock = threading.Lock()
         """Keeps `status`, which other threads call, from counting a worker twice or not at all."""
 
     def status(self) -> Status:
         with self._lock:
-            workers = [WorkerStatus(each.process.pid, each.report, each.age_s()) for each in self._workers]
+            workers = [WorkerStatus(each.process.pid, each.report, each.age_s) for each in self._workers]
             jobs: dict[str, Jobs] = {}
             for groups in (self._ended, *(worker.report.groups for worker in workers if worker.report is not None)):
                 for name, more in groups.items():
@@ -116,6 +155,7 @@ class Supervisor:
         try:
             self._start(wanted)
             while self._pause():
+                self._notify_systemd()
                 if reload and (changed := _sources()) != sources:
                     path, _ = min(changed.items() ^ sources.items())
                     _say(f"{path} changed, restarting")
@@ -125,7 +165,7 @@ class Supervisor:
                 for worker in list(self._workers):
                     code, report = worker.poll(), worker.report
                     if report is not None and not code and worker.needs_successor(report):
-                        self._replace(worker.process, report.leaves_for)
+                        self._replace(worker, report.leaves_for)
                         worker.is_replaced = has_replaced = True
                     if code is None:
                         continue
@@ -139,7 +179,7 @@ class Supervisor:
                     elif cannot_start and not has_replaced:  # a later failure must not stop healthy workers
                         return 1
                     else:
-                        self._replace(worker.process, "")
+                        self._replace(worker, "")
                         has_replaced = True
                 if self._missing and self._pause(RESTART_POLLS):
                     has_replaced |= any(worker.report is not None for worker in self._workers)
@@ -158,13 +198,26 @@ class Supervisor:
         else:
             self._crowded.unlink(missing_ok=True)
 
-    def _replace(self, process: subprocess.Popen[bytes], limit: str) -> None:
-        if self._pause(0 if limit else RESTART_POLLS):
-            event = f"has reached its limit on {limit}" if limit else f"exited with status {process.returncode}"
-            event = "is slow to exit" if limit == "exit" else event
-            _say(f"worker {process.pid} {event}, restarting")
-            self._restarts[limit or "exit"] += 1
-            self._start(1)
+    def _replace(self, worker: _Worker, limit: str) -> None:
+        if not self._pause(0 if limit else RESTART_POLLS):
+            return
+        if worker.was_stalled:
+            limit, event = "stall", "was blocked"
+        elif limit == "exit":
+            event = "is slow to exit"
+        elif limit:
+            event = f"has reached its limit on {limit}"
+        else:
+            event = f"exited with status {worker.process.returncode}"
+        _say(f"worker {worker.process.pid} {event}, restarting")
+        self._restarts[limit or "exit"] += 1
+        self._start(1)
+
+    def _notify_systemd(self) -> None:
+        self._systemd.alive()
+        if not self._is_ready and any(worker.report is not None for worker in self._workers):
+            self._is_ready = True
+            self._systemd.ready()
 
     def _signalled(self, *_: object) -> None:
         self._signals += 1
@@ -183,7 +236,7 @@ class Supervisor:
         while self._missing:
             cwd = self._cwd if os.path.isdir(self._cwd) else None
             try:
-                self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd))
+                self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd, self._max_stall_s))
             except OSError as error:  # such as too little memory, or an environment that is being rebuilt
                 _say(f"cannot start a worker, will retry: {error}")
                 return
@@ -197,6 +250,7 @@ class Supervisor:
             worker.process.stdin.close()
         for worker in workers:
             while worker.poll() is None:
+                self._systemd.alive()
                 with suppress(subprocess.TimeoutExpired):
                     worker.process.wait(POLL_S)
             with self._lock:
