@@ -160,7 +160,7 @@ class TopicAdmin(Component):
         if CLUSTER_WIDE in request.ext:
             await self._check_one_kind(header)
         if not header.auto:
-            await self._check_hides_nothing(header)
+            await self._check_hides_nothing(request, header)
             await self._check_moves_no_keys(header)
         known = self._admission.view.topic(name)
         if not header.auto:
@@ -194,7 +194,7 @@ class TopicAdmin(Component):
                 ),
             )
             _check_new(header)
-            await self._check_hides_nothing(header)
+            await self._check_hides_nothing(request, header)
             await self._check_moves_no_keys(header)
             await self._check_limits(request, header)
             ops += self._ops(header, self._admission.view.topic(header.topic.encode()), "")
@@ -312,33 +312,43 @@ class TopicAdmin(Component):
         grace = grace_period(self._admission, request.command, known, header.perm)
         return [*self._ops(header, known, request.reply.peer), *grace]
 
-    async def _check_hides_nothing(self, header: CreateTopicHeader) -> None:
-        """Raise `Refused` if the change would make messages unreadable and `force` is not set."""
-        read, write = header.read_queue_nums, header.write_queue_nums
+    async def _check_hides_nothing(self, request: Request, header: CreateTopicHeader) -> None:
+        """Raise `Refused` if the change would make messages unreadable, unless one who may delete them forces it."""
         known = self._admission.view.topic(header.topic.encode())
-        if known is not None and conflict(known, Use.RESIZE):
-            return  # this request cannot resize such a topic
-        if header.force or (known is not None and (known.read_queues, known.write_queues) == (read, write)):
+        if not (problem := await self._hidden_by(header, known)):
             return
+        if not header.force:
+            raise Refused(ResponseCode.INVALID_PARAMETER, problem)
+        if known is not None:
+            self._access.require(request, DELETE, header.topic)
+            if KEEP_UNTIL_DONE in _attributes(known, "") and not self._access.on:
+                require_local(request, "hiding messages that are kept until done", self._config.admin_allow)
+
+    async def _hidden_by(self, header: CreateTopicHeader, known: Topic | None) -> str:
+        """Return which messages the change would make unreadable, and how to avoid that, or ""."""
+        read, write = header.read_queue_nums, header.write_queue_nums
+        if known is not None and conflict(known, Use.RESIZE):
+            return ""  # this request cannot resize such a topic
+        if known is not None and (known.read_queues, known.write_queues) == (read, write):
+            return ""
         if write > read:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
+            return (
                 f"messages sent to queues {read} to {write - 1} of topic {header.topic} would be unreadable: use "
-                f"as many read queues as write queues (-r {write} -w {write})",
+                f"as many read queues as write queues (-r {write} -w {write})"
             )
         if known is None or read >= known.read_queues:
-            return
+            return ""
         await self._admission.settle()
         spans = [(queue, 0, queue.bounds()[1]) for queue in self._queues.served(known)[read:]]
         hidden = await self._backlog.unprocessed(known, spans)
         if unread := hidden.messages + sum(queue.pending_end() - end for queue, _, end in spans):
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
+            return (
                 f"reducing the read queues of topic {header.topic} from {known.read_queues} to {read} would hide "
                 f"unread messages ({unread} not consumed by {hidden.by}): reduce the write queues first (-r "
                 f"{known.read_queues} -w {write}, or `trimq topic update --write-queues {write}`) and the read "
-                "queues once consumers have caught up, or force it with `trimq admin updateTopic --hide-unread`",
+                "queues once consumers have caught up, or force it with `trimq admin updateTopic --hide-unread`"
             )
+        return ""
 
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:
