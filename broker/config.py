@@ -27,6 +27,7 @@ from typing import Any, Self
 
 from broker.auth.plain_acl import plain_files
 from broker.metadata.ops import LEVEL_7
+from broker.store.identity import stored_group
 from broker.store.retention import RetentionConfig
 from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
@@ -842,6 +843,8 @@ def load_config(
     settings = Settings()
     try:
         settings = read_settings(path)
+        if environment is not None and not settings.text("brokerName"):
+            defaults = {**(defaults or {}), **_stored_name(settings, environment)}
         loaded = parse_settings(settings, defaults=defaults)
         if environment is not None:
             given = settings.text("storePathRootDir")
@@ -855,6 +858,14 @@ def load_config(
         elsewhere = " (from the environment; the file does not set it)" if key in (defaults or {}) else ""
         raise ConfigError(f"{path}: {settings.placed(error)}{'' if settings.text(key) else elsewhere}") from None
     return replace(loaded, notices=(*settings.notices, *loaded.notices))
+
+
+def _stored_name(settings: Settings, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the store's own name as a default. A host name changes, for example with every new container."""
+    given = settings.text("storePathRootDir")
+    store_dir = real_path("storePathRootDir", given or BrokerConfig().store_dir, environment, given=given)
+    name = stored_group(Path(store_dir))
+    return {"brokerName": name} if name else {}
 
 
 def _plain_acl(path: Path, environment: Mapping[str, str]) -> str:

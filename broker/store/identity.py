@@ -14,6 +14,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from enum import Enum
+from pathlib import Path
 from typing import Final
 from zlib import crc32
 
@@ -24,7 +25,15 @@ from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from broker.store.tier import stubs_of
 
-__all__ = ["FORMAT", "LastIncarnation", "LogTrust", "check_identity", "last_incarnation", "record_incarnation"]
+__all__ = [
+    "FORMAT",
+    "LastIncarnation",
+    "LogTrust",
+    "check_identity",
+    "last_incarnation",
+    "record_incarnation",
+    "stored_group",
+]
 
 
 IDENTITY_PATH: Final = "identity"
@@ -62,6 +71,15 @@ async def check_identity(fs: FileSystem, *, cluster: str, group: str, tiered: bo
         if not tiered and (stubs := await stubs_of(fs)):
             raise StoreRefused(f"the store has files in a tier ({len(stubs)}); set tierLocation to its previous value")
         await write_whole(fs, IDENTITY_PATH, [_pack(wanted, cluster, group)])
+
+
+def stored_group(root: Path) -> str:
+    """Return the replica group that the store in a directory belongs to, or "" if that cannot be read."""
+    try:
+        found = _parse((root / IDENTITY_PATH).read_bytes())
+    except OSError:  # opening the store reports it
+        return ""
+    return found[2] if found else ""
 
 
 def _pack(version: int, cluster: str, group: str) -> bytes:

@@ -12,6 +12,7 @@ import pytest
 
 from broker.__main__ import default_settings, main, warn_if_not_compiled
 from broker.config import load_config
+from broker.store import identity
 from tests.broker.helpers.main import config_file
 
 
@@ -106,3 +107,19 @@ def test_missing_compiled_modules_are_logged_once(
     warn_if_not_compiled()
     (record,) = caplog.records
     assert "install a C compiler and the Python headers" in record.message
+
+
+def test_a_store_keeps_its_name_when_the_host_name_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (store := tmp_path / "store").mkdir()
+    (file := tmp_path / "broker.conf").write_text("")
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+    def name_on(host: str) -> str:
+        monkeypatch.setattr("socket.gethostname", lambda: host)
+        return load_config(file, defaults=default_settings(), environment={}).config.broker_name
+
+    assert name_on("first-container") == "first-container"
+    (store / "identity").write_bytes(identity._pack(1, "DefaultCluster", "first-container"))
+    assert name_on("second-container") == "first-container"
+    file.write_text("brokerName=chosen")
+    assert name_on("second-container") == "chosen"

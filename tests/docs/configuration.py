@@ -48,7 +48,7 @@ Changes take effect after a restart, except as marked in the last column:
 - *formed*: it applies when the replica group forms, and must not change afterwards.
 """
 
-EFFECTIVE_DEFAULTS = {"brokerName": "the host name"}
+EFFECTIVE_DEFAULTS = {"brokerName": "that of the store, or for a new one the host name"}
 EFFECTIVE_VALUES = {"brokerId": "0 to 255", "maxMessageSize": "1 to 4MiB"}
 """Where the broker's behaviour differs from the field's default, or from the range that its parser accepts."""
 
