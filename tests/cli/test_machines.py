@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import combinations
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -25,6 +26,7 @@ from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, login, run_commands_in
+from trimq.admin.machines import shortcoming
 from trimq.admin.replica_groups import BrokerAdmin
 from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
@@ -89,7 +91,7 @@ async def test_machines_are_added_after_an_interruption_and_removed(monkeypatch,
         assert "10.0.0.5:10939" in await trio.Path("trimq-cluster/prometheus/prometheus.yml").read_text()
 
         assert "one failure would stop" in await refusal(site, "machine remove n0 n1 n2 --yes")
-        await site.succeed("machine remove n1 10.0.0.1 --yes")
+        assert "still has the cluster's secrets" in await site.succeed("machine remove n1 10.0.0.1 --yes")
         assert await voters(site) == ["n2", "n3", "n4"]
         assert ClusterDirectory(Path("trimq-cluster")).hosts == ["10.0.0.3", "10.0.0.4", "10.0.0.5"]
 
@@ -131,6 +133,7 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
         await start_another(site)
         steps = await site.succeed("machine replace n0 --with 10.0.0.4")
         assert steps.index("broker-a: removed n0") < steps.index("broker-a: n3 is a voter"), "never three of four"
+        assert "trust-log" not in steps
         assert await voters(site) == ["n1", "n2", "n3"]
 
 
@@ -660,3 +663,12 @@ async def test_damage_in_an_old_message_is_found_before_a_recovery(monkeypatch, 
                 await store.verify()
         assert isinstance(cause := first_cause(raised.value), StartError)
         assert "its log is damaged, so choose another node" in str(cause)
+
+
+@pytest.mark.parametrize("lag", [0, 1 << 30])
+async def test_no_step_advises_giving_up_data_while_a_new_node_catches_up(lag):
+    detail = "acknowledged entries may be missing; run trimq broker trust-log broker-a n3 --accept-loss"
+    leader = SimpleNamespace(role="leader", lastPosition=lag)
+    joining = SimpleNamespace(role="learner", lastPosition=0, suspect=True, detail=detail)
+    group = SimpleNamespace(leader="n1", replicas={"n1": leader, "n3": joining})
+    assert shortcoming(group, "n3") in ("n3 is catching up", "n3 is 1,024 MiB behind")

@@ -442,7 +442,8 @@ def shortcoming(group: GroupReport, node: str, *, ignoring: str = "") -> str:
         behind = f"{node} is {lag >> 20:,} MiB behind"
         return f"{behind}: {replica.detail}" if replica.detail and not replica.suspect else behind
     if replica.detail not in ("", ignoring):
-        return f"{node}: {replica.detail}"
+        # A suspect's detail may advise giving up data, which is only for a group without a leader.
+        return f"{node} is catching up" if replica.suspect else f"{node}: {replica.detail}"
     if not replica.connected or replica.term != leader.term:
         return f"{node} has no contact with the leader (see trimq doctor)"
     return ""

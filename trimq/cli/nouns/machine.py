@@ -143,6 +143,10 @@ class _Change:
         host = machine.host if machine is not None else self.listed(name)
         await self._record(directory, [each for each in directory.hosts if each != host], [host])
         echo(f"removed {name}: stop its node" if machine else f"{name} is no member: stop its node if it runs")
+        echo(
+            "its directory still has the cluster's secrets and its TLS key: erase it, or if you cannot, change the "
+            "secrets with trimq account rotate, first that of the brokers' own account"
+        )
 
     def listed(self, name: str) -> str:
         """Return the host of a machine that is in no replica group any more, but still has its directory."""
