@@ -25,16 +25,17 @@ from trimq.admin.session import Session, in_parallel
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import TrimqError
-from trimq.message.names import is_derived
+from trimq.message.names import GIVEN_UP_TOPIC, is_derived
 from trimq.message.permissions import PERM_READ
 from trimq.plural import plural
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import OffsetWrapper, TimeSpans
+from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import ConsumeStatsHeader, TimeSpanHeader
 
-__all__ = ["of_consumer_groups", "of_consumers", "of_dead_letters", "of_member"]
+__all__ = ["of_consumer_groups", "of_consumers", "of_dead_letters", "of_member", "of_transactions"]
 
 STALLED_MS = 60_000
 """A consumer is stalled if it has finished no message for this long while messages are waiting."""
@@ -184,6 +185,22 @@ async def of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str, 
             f"{quote(group)} --all",
         )
         for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
+    ]
+
+
+async def of_transactions(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
+    ext, given_up = {"givenUpSince": str(clock.wall_ms() - NEW_MS)}, Counter[str]()
+    for address in leaders.values():
+        response = await session.request(address, RequestCode.LIST_TRANSACTIONS, ext)
+        given_up.update(each.producerGroup for each in TransactionList.from_json(response.body).givenUp)
+    return [
+        Finding(
+            f"transactions of {group} were given up",
+            f"at least {count:,} in the last hour got no decision from a producer, so they are never delivered",
+            f"run a producer of that group with a check; print them with trimq consume {GIVEN_UP_TOPIC} --no-follow, "
+            "and send those again whose local transaction has committed",
+        )
+        for group, count in sorted(given_up.items())
     ]
 
 

@@ -25,7 +25,7 @@ from trimq.admin.catalog import (
     split_bindings,
     topic_tables,
 )
-from trimq.admin.consumer_checks import of_consumer_groups, of_consumers, of_dead_letters, of_member
+from trimq.admin.consumer_checks import of_consumer_groups, of_consumers, of_dead_letters, of_member, of_transactions
 from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.group_checks import of_group
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
@@ -110,6 +110,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
             found += await _checked(
                 group.name, _of_write_permission(session, name_servers, group.name, group.addresses[0])
             )
+        led = {group.name: group.addresses[0] for group in trimq_groups}
+        found += await _checked("transactions", of_transactions(session, clock, led))
         if len(trimq_groups) == len(groups) and not info.missing:
             found += await _checked("write permissions", _of_read_only(session, leaders))
         for cluster in sorted({group.cluster for group in trimq_groups}):

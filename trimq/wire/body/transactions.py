@@ -28,3 +28,5 @@ class TransactionList(Body, frozen=True, kw_only=True):
     open: int = 0
     """The number of open transactions in this replica group."""
     oldest: list[OpenTransaction] = []
+    givenUp: list[OpenTransaction] = []
+    """The newest that were given up since `givenUpSince`, if the request has it, and have not been resumed."""
