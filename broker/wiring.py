@@ -767,7 +767,7 @@ class Wiring:
         add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission, peers))
         add(CleanupAdmin(store))
         add(ReplicationAdmin(config, replicator, self.store, self.hosting, self.relayed))
-        add(MasterSlaveAdmin(config, state, replicator))
+        add(MasterSlaveAdmin(config, state, replicator, self.store))
         add(InSyncRecorder(state, admission, replicator))
 
     def _routes(self, producing: _Producing, consuming: _Consuming, plain: PlainSends) -> dict[int, RequestRoute]:

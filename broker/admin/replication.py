@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
+from broker.admin.damage import give_up_damage
 from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.config import BrokerConfig
 from broker.consuming.relayed import RelayedDeliveries
@@ -70,8 +71,11 @@ class Hosting(Protocol):
 class MasterSlaveAdmin(Component):
     """Serves the master-slave and suspect log requests of one replica."""
 
-    def __init__(self, config: BrokerConfig, state: GroupState, replicator: RaftReplicator) -> None:
+    def __init__(
+        self, config: BrokerConfig, state: GroupState, replicator: RaftReplicator, store: MessageStore
+    ) -> None:
         self._config = config
+        self._store = store
         self._state = state
         self._replicator = replicator
 
@@ -131,7 +135,12 @@ class MasterSlaveAdmin(Component):
         replicator = self._replicated(header.group)
         self._check_node(header.node, replicator.node_id)
         try:
-            lost = await replicator.trust_log(accept_loss=header.accept_loss)
+            if (damage := replicator.lone_damage) is None:
+                lost = await replicator.trust_log(accept_loss=header.accept_loss)
+            else:
+                lost = await give_up_damage(
+                    replicator, self._store, self._state, damage, accept_loss=header.accept_loss
+                )
         except TrustRefused as error:
             raise Refused(ResponseCode.ILLEGAL_OPERATION, str(error)) from None
         return request.success({"mayLose": lost})

@@ -71,6 +71,7 @@ from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.store.errors import EntryDamaged, StoreError, TierError
 from broker.store.message_store import MessageStore
+from broker.store.queue_index import LOST_CODE
 from broker.store.scattered_reads import ScatteredReads
 from trimq.env import Clock
 from trimq.errors import RecordError
@@ -141,7 +142,7 @@ class OpenSlot:
         done = (self._done.due_ms, self._done.offset)
         for at in range(2, len(words), UNIT_WORDS):
             due = words[at]
-            if slot_of(due) != self.number:
+            if slot_of(due) != self.number and due != LOST_CODE:
                 self.full = True
                 break
             if (due, self.seen) > done:
@@ -331,7 +332,9 @@ class TimerService(DeliveryLoop):
         if queue in self._slots:
             return self._slots[queue].number
         if queue not in self._ahead and (units := await self._units(queue, start, 1)):
-            self._ahead[queue] = slot_of(units[2])
+            if units[2] == LOST_CODE:
+                units = await self._units(queue, start, UNITS)
+            self._ahead[queue] = slot_of(next((due for due in units[2::UNIT_WORDS] if due != LOST_CODE), 0))
         return self._ahead.get(queue)
 
     async def _open(self, queue: int, number: int) -> OpenSlot:
@@ -436,6 +439,8 @@ class TimerService(DeliveryLoop):
             found = await self._store.get_from_disk(key, start, BATCH_MAX, self._copier.batch_bytes, None)
             records = [record for part in found.parts for record in unpack_records(part)]
             if not records:
+                if found.next_offset > start:  # they were lost to damage
+                    self._log([TimerDone(FAR_QUEUE, found.next_offset, 0, 0)])
                 return self._now().steady_ms + 100
             now = self._now()
             aged = list(takewhile(partial(self._is_aged, now), records))

@@ -63,6 +63,7 @@ from broker.server.request import Request
 from broker.server.routes import route
 from broker.store.errors import StoreError, TierError
 from broker.store.message_store import MessageStore
+from broker.store.queue_index import UNIT_WORDS
 from broker.topics.copies import copy_of
 from trimq.env import Clock
 from trimq.errors import RecordError
@@ -370,6 +371,9 @@ class TransactionChecks(Component):
                 schedule.add(offset, due_ms)
                 continue
             record = await self._read(half.position)
+            if record is None and await self._store.is_given_up(half.position):
+                self._discard(offset)
+                continue
             if record is None:
                 schedule.add(offset, soon)  # unreadable for now, but a corrupt range is repaired from a peer
                 continue
@@ -454,7 +458,7 @@ class TransactionChecks(Component):
             return None
 
     def _discard(self, offset: int) -> None:
-        """Roll back a half message whose topic was deleted, so that producers of a recreated topic never see it."""
+        """Roll back a half message that is lost, or whose topic was deleted: a recreated topic must never see it."""
         if offset in self._admission.view.tables.transactions.open:
             self._admission.put_ops([HalfEnd(offset, End.ROLLBACK)])
 
@@ -771,7 +775,20 @@ class TransactionProcessor(Component):
                     offset=offset,
                 )
             )
-        return request.success(body=TransactionList(open=len(open_halves), oldest=oldest).to_json())
+        since_ms = request.ext.get("givenUpSince", "")
+        newest = await self._given_up_since(int(since_ms)) if since_ms.isdecimal() else []
+        return request.success(body=TransactionList(open=len(open_halves), oldest=oldest, givenUp=newest).to_json())
+
+    async def _given_up_since(self, since_ms: int) -> list[OpenTransaction]:
+        if (topic := self._state.topics.get(GIVEN_UP_TOPIC.encode())) is None:
+            return []
+        key, listed = key_of(topic.tid, 0), []
+        first = max(await self._store.offset_by_time(key, since_ms), self._store.queues.next_offset(key) - LISTED_MAX)
+        for position in (await self._store.queues.units(key, first, LISTED_MAX))[::UNIT_WORDS]:
+            record = await self._read(position)
+            if record is not None and not await self._has_other_copy(record):
+                listed.append(OpenTransaction(topic=_real_topic(record), producerGroup=_producer_group(record)))
+        return listed
 
     @route(RequestCode.RESUME_CHECK_HALF_MESSAGE)
     async def resume(self, request: Request) -> bytes | None:

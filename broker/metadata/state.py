@@ -226,6 +226,9 @@ class GroupState:
             if not blocks.rows:
                 del self.compacted[key]
 
+    def topic_name(self, tid: int) -> str:
+        return self.tables.topics.by_id[tid].name
+
     def topic_id(self, topic: bytes) -> int:
         """Return the id of a record's topic. Raises `KeyError` for an unknown topic, which means a corrupt log."""
         info = self.tables.topics.by_name.get(topic)

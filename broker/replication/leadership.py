@@ -485,6 +485,9 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
         return StorageHealth.FAILED, failure
     fault = store.log.fault
     if group is None or group.core is None:
+        if fault is not None and group is not None and group.members.alone:
+            command = advice(group.settings.group, group.node_id)
+            return StorageHealth.DAMAGED, f"{fault.detail}; no other replica exists: to give that up, run {command}"
         if fault is not None:
             return StorageHealth.DAMAGED, fault.detail
         waiting = group.waiting_for if group is not None else "startup to finish"
@@ -500,7 +503,9 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
         why = f"the store is an old copy: {group.old_copy}" if group.old_copy else "acknowledged entries may be missing"
         command = advice(group.settings.group, group.node_id)
         chosen = "elected without it" if group.core.plain else "promoted with trimq admin group promote"
-        detail = f"{why}; it will catch up from a leader. If none can be {chosen}, run {command}"
+        detail = f"{why}; it will catch up from a leader"
+        if not group.core.leader:
+            detail += f". If none can be {chosen}, run {command}"
     elif not detail and store.log.lacks_start:
         detail = INCOMPLETE
     return _HEALTH[group.core.health], detail

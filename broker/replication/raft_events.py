@@ -356,6 +356,9 @@ class GroupTurns:
         core = self.core  # a damaged log has none, and cannot tell how much was committed
         return await self.diverged.save_if_lost(core.commit if core is not None and self.plain else EVERY_INDEX, peers)
 
+    def reopen(self, reason: str) -> None:
+        self._repairer.reopen(reason)
+
     def replace_log(self) -> None:
         """Replace this log with a peer's."""
         self._repairer.replace_log()

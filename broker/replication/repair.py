@@ -19,6 +19,7 @@ from typing import Any, Final
 import trio
 
 from broker.replication.base import ReopenPlanned
+from broker.replication.master_slave.suspect_log import advice
 from broker.replication.storage import MEMBERS_PATH, RaftStorage, ReplicatedStore
 from broker.store.entry import StoredEntryId
 from broker.store.errors import StoreError
@@ -76,6 +77,7 @@ class LogRepair:
         self._wake = Signal()
         self._next_offer = 0.0
         self._replaces = False
+        self._reopens_for = ""
 
     async def run(self) -> None:
         """Run until cancelled. Raises ReopenPlanned if the store must be reopened, or OSError."""
@@ -84,8 +86,11 @@ class LogRepair:
             nursery.start_soon(self._source.run)
             while True:
                 await self._wake.wait()
+                if self._reopens_for:
+                    raise ReopenPlanned(self._reopens_for)
                 if self._storage.damage is not None and self._group.members.alone:
-                    log.error("log damaged and no other replica exists; the log is read-only", extra=self._labels)
+                    facts = {**self._labels, "remedy": advice(self._group.settings.group, self._group.node_id)}
+                    log.error("log damaged and no other replica exists; the log is read-only", extra=facts)
                 elif self._storage.damage is not None:
                     await self._repair()
                 elif self._replaces:
@@ -108,6 +113,10 @@ class LogRepair:
     def replace_log(self) -> None:
         """Replace this log with a peer's, although it is not corrupt."""
         self._replaces = True
+        self._wake.set()
+
+    def reopen(self, reason: str) -> None:
+        self._reopens_for = reason
         self._wake.set()
 
     def log_released(self) -> None:

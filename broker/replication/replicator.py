@@ -57,6 +57,7 @@ from broker.replication.storage import ReplicatedStore, open_raft_storage
 from broker.store.commit_mark import open_commit_mark
 from broker.store.errors import StoreError, StoreRefused
 from broker.store.fs import FileSystem
+from broker.store.recovery import Damage
 from raft.core import RaftCore
 from raft.core.types import Member, Membership
 from raft.group import GroupHost, RaftGroup, RaftSettings
@@ -554,6 +555,20 @@ class RaftReplicator:
             lost += ". They were not saved: the leader runs an earlier version"
         log.warning("an operator accepted data loss", extra={"group": self.config.group, "may_lose": lost})
         return lost
+
+    @property
+    def lone_damage(self) -> Damage | None:
+        """The damage of a log that no other replica has."""
+        fault = self._store.log.fault
+        return fault.damage if fault is not None and self._check_alive().members.alone else None
+
+    async def give_up_tail(self, position: int) -> None:
+        """Before the log is cut, save its messages, and note that consumers may have read further. Raises OSError."""
+        await self._turns.diverged.save_from(position)
+        await self._turns.trust.accept()
+
+    def reopen(self, reason: str) -> None:
+        self._turns.reopen(reason)
 
     async def _accept_start(self, *, accept_loss: bool) -> str:
         lost = (

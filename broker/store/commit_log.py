@@ -43,7 +43,15 @@ from broker.store.fs import FileSystem
 from broker.store.identity import last_incarnation
 from broker.store.log_files import STRIP_BYTES, grow_file
 from broker.store.log_reader import CommitLogReader, LogFault
-from broker.store.log_repair import check_repair, overwrite, remove_unused, rewrite_header, rewrite_tail
+from broker.store.log_repair import (
+    check_repair,
+    cut_after,
+    overwrite,
+    remove_side,
+    remove_unused,
+    rewrite_header,
+    rewrite_tail,
+)
 from broker.store.marks import Marks, open_marks
 from broker.store.recovery import Damage, LogCondition, RecoveredLog, recover
 from broker.store.segment import (
@@ -541,6 +549,21 @@ class CommitLog(CommitLogReader):
         finally:
             self._busy = False
         self._files.wake()
+
+    async def replace_damage(self, entries: Sequence[Entry]) -> None:
+        """Overwrite damage with entries that may differ from the lost ones. The log must then be opened again."""
+        base = entries[0].position - entries[0].position % self.segment_bytes
+        with trio.CancelScope(shield=True):  # waits only for the disk
+            async with self._files.layout:
+                await remove_side(self._fs, base)
+                await overwrite(self._fs, self, entries)
+
+    async def cut_damage(self, last: StoredEntryId) -> None:
+        """Remove everything after the last good entry. The log must then be opened again."""
+        with trio.CancelScope(shield=True):  # waits only for the disk
+            async with self._files.layout:
+                await self.marks.put(floor=last, dispatched=min(self.marks.values.dispatched, last.index), clean=None)
+                await cut_after(self._fs, last.end, self.segment_bytes)
 
     async def _reload(self) -> None:
         """Run recovery again and adopt its result."""

@@ -16,6 +16,7 @@ import errno
 
 __all__ = [
     "EntryDamaged",
+    "GivenUp",
     "LogMismatch",
     "LogUnusable",
     "NoSpace",
@@ -55,6 +56,13 @@ class EntryDamaged(StoreError):
         self.reason = reason
         self.position = position
         self.index = index
+
+
+class GivenUp(LookupError):
+    """The position is in a damaged range that an operator has given up."""
+
+    def __init__(self, position: int) -> None:
+        super().__init__(f"the message at position {position} was lost to damage")
 
 
 class LogUnusable(StoreError):

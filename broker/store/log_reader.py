@@ -14,9 +14,9 @@ from typing import Final
 
 import trio
 
-from broker.store.entry import ENTRY_MAX_BYTES, HEADER_BYTES, START, Entry, StoredEntryId, parse_entry
+from broker.store.entry import ENTRY_MAX_BYTES, HEADER_BYTES, START, Entry, EntryKind, StoredEntryId, parse_entry
 from broker.store.entry_cache import ColdCache, RecentEntries
-from broker.store.errors import EntryDamaged
+from broker.store.errors import EntryDamaged, GivenUp
 from broker.store.fs import FileSystem
 from broker.store.log_files import LogFiles
 from broker.store.recovery import Damage
@@ -30,6 +30,9 @@ from broker.store.segment import (
 __all__ = ["READ_AHEAD_BYTES", "CommitLogReader", "LogFault", "SegmentInfo", "entry_of", "span_of"]
 
 log = logging.getLogger(__name__)
+
+_BLANK: Final = int(EntryKind.NOOP)
+"""A message's position is in such an entry only if its range was given up (`blanks.py`)."""
 
 READ_AHEAD_BYTES: Final = 256 * 1024
 CHECK_BYTES: Final = 1024 * 1024
@@ -186,7 +189,7 @@ class CommitLogReader:
     def cached_bytes(self, position: int, size: int) -> memoryview | None:
         """Return bytes of one entry if it is in memory, else None. Raises `LookupError` outside the log."""
         entry = self.cached_entry(self.index_at(position))
-        if entry is None:
+        if entry is None or entry.kind == _BLANK:
             return None
         start = position - entry.position
         view = memoryview(entry.data)[start : start + size]
@@ -197,7 +200,7 @@ class CommitLogReader:
         if not self.first_position <= position < self.last.end:
             return None
         entry = self.cached_entry(self.index_at(position))
-        if entry is None:
+        if entry is None or entry.kind == _BLANK:
             return None
         start = position - entry.position
         return entry.data[start : start + int.from_bytes(entry.data[start : start + 4], "big")]
@@ -237,9 +240,15 @@ class CommitLogReader:
             done.set()
         return entries[0]
 
+    async def _load_at(self, position: int) -> Entry:
+        entry = await self.load(self.index_at(position))
+        if entry.kind == _BLANK:
+            raise GivenUp(position)
+        return entry
+
     async def read_bytes(self, position: int, size: int) -> bytes:
         """Return bytes of one entry, after verifying the entry. Raises `LookupError`, `EntryDamaged` or `OSError`."""
-        entry = await self.load(self.index_at(position))
+        entry = await self._load_at(position)
         start = position - entry.position
         data = entry.data[start : start + size]
         if len(data) != size:
@@ -248,7 +257,7 @@ class CommitLogReader:
 
     async def read_record(self, position: int) -> bytes:
         """Return the message record that starts at a position. Raises `LookupError` if none does."""
-        entry = await self.load(self.index_at(position))
+        entry = await self._load_at(position)
         start = position - entry.position
         at, end = HEADER_BYTES, HEADER_BYTES + entry.records_length
         data = entry.data

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Final
 
@@ -13,6 +14,7 @@ from broker.store.fs import FileSystem
 from broker.store.log_files import grow_file
 from broker.store.log_reader import CommitLogReader, entry_of, span_of
 from broker.store.recovery import Damage, RecoveredLog
+from broker.store.salvage import segment_bases
 from broker.store.segment import (
     HEADER_BLOCK_BYTES,
     LOG_DIR,
@@ -23,7 +25,7 @@ from broker.store.segment import (
     side_path,
 )
 
-__all__ = ["check_repair", "overwrite", "remove_unused", "rewrite_header", "rewrite_tail"]
+__all__ = ["check_repair", "cut_after", "overwrite", "remove_side", "remove_unused", "rewrite_header", "rewrite_tail"]
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +76,29 @@ async def overwrite(fs: FileSystem, reader: CommitLogReader, entries: Sequence[E
             await file.aclose()
         prev = last.id
     await fs.sync_dir(LOG_DIR)
+
+
+async def remove_side(fs: FileSystem, base: int) -> None:
+    with suppress(FileNotFoundError):
+        await fs.unlink(side_path(base))
+        await fs.sync_dir(SIDE_DIR)
+
+
+async def cut_after(fs: FileSystem, end: int, segment_bytes: int) -> None:
+    """Remove the log's bytes from a position on, the last file first."""
+    last_base = max(end - 1, 0) // segment_bytes * segment_bytes
+    for base in reversed(await segment_bases(fs)):
+        if base >= last_base:
+            await remove_side(fs, base)
+        if base > last_base:
+            await fs.unlink(segment_path(base))
+            await fs.sync_dir(LOG_DIR)
+    file = await fs.open(segment_path(last_base))
+    try:
+        await file.truncate(HEADER_BLOCK_BYTES + end - last_base)
+        await file.sync()
+    finally:
+        await file.aclose()
 
 
 async def remove_unused(fs: FileSystem, found: RecoveredLog) -> None:

@@ -28,7 +28,16 @@ from broker.store.age_clock import AgeClock
 from broker.store.arrivals import Arrivals
 from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogCondition, open_commit_log
 from broker.store.dispatch import EntryDispatcher, StateMachine
-from broker.store.errors import EntryDamaged, LogUnusable, StoreBroken, StoreError, StoreRefused, TierDamaged, TierError
+from broker.store.errors import (
+    EntryDamaged,
+    GivenUp,
+    LogUnusable,
+    StoreBroken,
+    StoreError,
+    StoreRefused,
+    TierDamaged,
+    TierError,
+)
 from broker.store.fs import FileSystem, offload
 from broker.store.identity import check_identity
 from broker.store.index_rebuild import REBUILD_READ_BYTES, rebuild_index, scan_range
@@ -262,6 +271,14 @@ class MessageStore:
                     return kept
             raise StoreError(str(error)) from None
 
+    async def is_given_up(self, position: int) -> bool:
+        """Return whether a record was in a damaged range that an operator has given up."""
+        try:
+            await self.log.read_record(position)
+        except (LookupError, StoreError, OSError) as error:
+            return isinstance(error, GivenUp)
+        return False
+
     async def read_trimmed(self, key: int, offset: int) -> bytes | None:
         """Return a record below its queue's first offset, if the log still has it. Raises `StoreError` or `OSError`."""
         position = await self.queues.indexed_position(key, offset)
@@ -423,11 +440,16 @@ class MessageStore:
         except IndexDamaged as error:
             log.warning("index is damaged or incomplete; rebuilding it", extra={"detail": str(error)})
             try:
-                await rebuild_index(
+                given_up = await rebuild_index(
                     self.log, self.queues, self.keys, snapshot, self.machine.topic_id, self._move_indexes
                 )
             except (EntryDamaged, LookupError) as damage:
                 self.log.declare_lost(f"cannot rebuild the index: {damage}")
+                return
+            name_of = getattr(self.machine, "topic_name", str)
+            for key, offsets in given_up:
+                facts = {"topic": name_of(key >> 16), "queue": key & 0xFFFF, "first": offsets[0], "last": offsets[-1]}
+                log.warning("messages were lost to damage", extra=facts)
 
     async def _repair_index(self, path: str) -> None:
         """Rebuild one damaged index file from the log."""

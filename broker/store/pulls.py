@@ -13,13 +13,14 @@ from __future__ import annotations
 import errno
 from array import array
 from collections.abc import Container, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from msgspec import Struct
 
 from broker.store.commit_log import CommitLog
-from broker.store.errors import EntryDamaged
+from broker.store.errors import EntryDamaged, GivenUp
 from broker.store.queue_index import UNIT_WORDS, Block, QueueIndex
 from trimq.errors import RecordError
 from trimq.message import properties
@@ -145,6 +146,10 @@ class Pulls:
             words = await self._queues.units(key, offset, count_max)
             next_offset, count, ranges = _choose(words, offset, max_count, max_bytes, wanted)
             parts = [await self._log.read_bytes(position, size) for position, size in ranges]
+        except GivenUp:
+            if block is not None:
+                return Found(block.end, 0, [])
+            return await self._read_singly(key, offset, wanted, _Picked(test, max_count, max_bytes))
         except LookupError:
             if blocks is not None:  # nothing expires in a compacted queue, so nothing may be skipped
                 has_expired = blocks.is_kept and block is None and offset < self._queues.first_unit(key)
@@ -156,6 +161,22 @@ class Pulls:
         except EntryDamaged as error:
             raise OSError(errno.EIO, str(error)) from error
         return Found(next_offset, count, parts)
+
+    async def _read_singly(self, key: int, offset: int, wanted: Container[int] | None, picked: _Picked) -> Found:
+        """Read one record at a time, and skip those that were given up."""
+        try:
+            words = await self._queues.units(key, offset, SCAN_UNITS)
+            for at in range(0, len(words), UNIT_WORDS):
+                position, size, code = words[at : at + UNIT_WORDS]
+                if picked.is_full(size):
+                    break
+                with suppress(GivenUp):
+                    if wanted is None or code in wanted:
+                        picked.check(memoryview(await self._log.read_bytes(position, size)))
+                offset += 1
+        except (LookupError, EntryDamaged) as error:  # the next read finds out more
+            raise OSError(errno.EIO, str(error)) from error
+        return picked.up_to(offset)
 
     async def kept_record(self, position: int) -> bytes | None:
         """Return the record that starts at a position in a block, or None. Raises like `CommitLog.read_bytes`."""

@@ -81,6 +81,10 @@ SLICE: Final = 2_048
 """The number of queues to process between two checkpoints."""
 
 
+LOST_CODE: Final = -1
+"""The third word of a unit that a rebuild has made up for a record that was given up."""
+
+
 class IndexDamaged(StoreError):
     """An index file is corrupt. The index is derived from the log, so it can be rebuilt."""
 

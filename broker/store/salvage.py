@@ -15,7 +15,7 @@ from broker.store.errors import EntryDamaged, TierError
 from broker.store.fs import File, FileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_base, segment_path
 
-__all__ = ["CHUNK_BYTES", "NO_END", "intact_entries", "segment_bases"]
+__all__ = ["CHUNK_BYTES", "NO_END", "adjacent_entries", "intact_entries", "segment_bases"]
 
 CHUNK_BYTES: Final = 1 << 20
 PAGE_BYTES: Final = 4096
@@ -58,7 +58,7 @@ async def _search_file(file: File, lineage: int, base: int, offset: int, end: in
         found = await _search(partial(_read_good_pages, file), lineage, base, offset, end)
         if skips:
             return found
-        if adjacent := _adjacent(found, base + offset):
+        if adjacent := adjacent_entries(found, base + offset):
             return adjacent
         if not await _is_unused(file, HEADER_BLOCK_BYTES + offset):
             raise
@@ -74,7 +74,7 @@ async def _is_unused(file: File, at: int) -> bool:
     return not data
 
 
-def _adjacent(entries: list[Entry], position: int) -> list[Entry]:
+def adjacent_entries(entries: list[Entry], position: int) -> list[Entry]:
     """Return the first entries, as far as they follow a position without a gap."""
     for count, entry in enumerate(entries):
         if entry.position != position:

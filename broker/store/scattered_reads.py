@@ -12,6 +12,8 @@ from typing import Final
 
 from zlib_ng.zlib_ng import crc32
 
+from broker.store.entry import EntryKind
+from broker.store.errors import GivenUp
 from broker.store.log_reader import READ_AHEAD_BYTES, CommitLogReader
 
 __all__ = ["ScatteredReads"]
@@ -51,9 +53,12 @@ class ScatteredReads:
                 return data
             # This also reports the damage if a block did not match.
             entry = await log.load(index, READ_AHEAD_BYTES if index == self._loaded + 1 else 0)
-            if len(entry.data) > SMALL_ENTRY_BYTES and index not in self._checksums:
+            is_large = len(entry.data) > SMALL_ENTRY_BYTES and entry.kind != EntryKind.NOOP
+            if is_large and index not in self._checksums:
                 self._remember(index, _block_checksums(entry.data))
         self._loaded = index
+        if entry.kind == EntryKind.NOOP:
+            raise GivenUp(position)
         return entry.data[start : start + size]
 
     async def _read_blocks(self, index: int, start: int, size: int) -> bytes | None:

@@ -203,7 +203,7 @@ class Compaction(Component):
         """Read a batch of records from an offset. Return them and the next offset."""
         await trio.lowlevel.checkpoint()
         found = await self._store.get_from_disk(key, at, count, READ_BYTES, None)
-        if not found.count:
+        if found.next_offset <= at:
             raise StoreError(f"cannot read offset {at}")
         data = b"".join(found.parts)
         self._credit += len(data) // READ_PER_CREDIT

@@ -271,8 +271,9 @@ async def trust_log(admin: Admin, group: str, node: str, address: str, accept_lo
     """Allow a suspect replica to vote and lead with its current log.
 
     Use this only if no leader can be elected because too many replicas are suspect or permanently lost, to make a
-    diverged replica adopt the group's log, or to accept that a replica's oldest log files were deleted. Without
-    --accept-loss, nothing is changed and the error describes what may be lost.
+    diverged replica adopt the group's log, to accept that a replica's oldest log files were deleted, or to give up the
+    damaged range of a broker without replicas. Without --accept-loss, nothing is lost, and the error
+    describes what would be.
     """
     await shared.trust_log(admin, group, node, address, accept_loss, as_json)
 

@@ -1,0 +1,128 @@
+"""Whatever part of a lone broker's log is damaged, one command lets it go on, and only what that names is lost."""
+
+import random
+import re
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+import trio
+
+from broker.deferred.delay import DELAY_TOPIC
+from broker.deferred.timer import TIMER_TOPIC
+from broker.store.scrub import scrub_once
+from broker.store.segment import HEADER_BLOCK_BYTES, segment_path
+from tests.client.helpers.jobs import ONE
+from tests.support.bugs import run_simulation
+from tests.support.seeds import tiered
+from trimq import Message, Outcome, Start
+from trimq.errors import BrokerError
+
+GROUP, SEGMENT_BYTES, COUNT = "broker-a", 64 << 10, 120
+
+
+async def received(opening, seconds):
+    found = []
+    async with opening as consumer:
+        with trio.move_on_after(seconds):
+            async for message in consumer:
+                async with message:
+                    found.append(int(message.text))
+    return found
+
+
+async def abandon_transaction(mq, body):
+    async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        with trio.CancelScope() as crash:
+            async with producer.transaction(Message.of("later", body)):
+                crash.cancel()
+                await trio.lowlevel.checkpoint()
+
+
+async def scenario(sim, when, size, caplog):
+    node, rng = sim.nodes[0], random.Random(sim.rng.random())
+    async with sim.client() as mq:
+        for topic in ("orders", "later"):
+            await mq.admin.create_topic(topic, queues=2)
+        orders, later = {}, set()
+        for number in range(COUNT):
+            body = f"{number:01000}"
+            if number % 2:
+                orders[number] = await mq.send("orders", body)
+            elif number % 10:
+                await mq.send("later", body, delay=timedelta(seconds=rng.choice([120, 121])))
+                later.add(number)
+            else:
+                await abandon_transaction(mq, body)
+            if number == COUNT // 2:  # leases that are in flight while their messages are lost
+                async with mq.pop("orders", group="pop", start=Start.FIRST, invisible=60) as jobs:
+                    await jobs.receive(max=32)
+    await trio.sleep(2)
+    store = sim.replica(node, GROUP).parts.store
+    first = store.log.position_of(2)
+    position = rng.randrange(first, store.log.last.end - size)
+    position -= max(0, position % SEGMENT_BYTES + size - SEGMENT_BYTES + 2000)  # not in the unused end of a file
+    if when != "running":
+        await (node.stop() if when == "stopped" else node.kill())
+    (disk,) = node.disks.values()
+    for at in range(position, position + size):
+        disk.flip(
+            segment_path(at - at % SEGMENT_BYTES),
+            HEADER_BLOCK_BYTES + at % SEGMENT_BYTES,
+            rng.randrange(1, 256) if size > 1 else 4,
+        )
+    if when != "running":
+        await node.start()
+        await trio.sleep(3)
+    await scrub_once(sim.replica(node, GROUP).parts.store.log, waits=False)
+    await trio.sleep(1)
+
+    async with sim.client() as mq:
+        trust = lambda **options: mq.admin.trust_log(GROUP, node.name, address=f"{node.ip}:10911", **options)  # noqa: E731
+        if size > 1:
+            with pytest.raises(BrokerError, match="--accept-loss"):
+                await trust()
+        lost = await trust(accept_loss=True)
+        await trio.sleep(3)
+        await mq.admin.create_topic("new", queues=1)
+        await mq.send("new", "1")
+        await node.stop()
+        await node.start()
+        async with mq.producer("shop", check=lambda _: Outcome.ROLLBACK):
+            await trio.sleep(125)
+        assert not sim.replica(node, GROUP).parts.state.transactions.open
+        assert (await mq.admin.replica_groups(GROUP))[0].leader == node.name
+        if "the log is cut" in lost:
+            assert when == "killed"
+            assert await received(mq.pop("new", group="g", start=Start.FIRST), 5) == [1]
+            return
+        named = re.findall(r"(\S+) queue (\d+), offsets (\d+) to (\d+)", lost)
+        named += [
+            (each.topic, each.queue, each.first, each.last)
+            for each in caplog.records
+            if hasattr(each, "last") and hasattr(each, "queue")
+        ]
+        gone = {
+            (topic, int(queue), offset)
+            for topic, queue, low, high in named
+            for offset in range(int(low), int(high) + 1)
+        }
+        assert len(gone) <= (size > 1) * (size // 1000 + 2)
+        expected = sorted(
+            number for number, each in orders.items() if ("orders", each.queue.id, each.offset) not in gone
+        )
+        for group, opening in (("pop", mq.pop), ("push", mq.subscribe)):
+            assert sorted(await received(opening("orders", group=group, start=Start.FIRST), 15)) == expected
+            assert (await mq.admin.lag(group)).messages == 0
+        delivered = await received(mq.pop("later", group="g", start=Start.FIRST), 5)
+        assert set(delivered) <= later
+        assert len(delivered) == len(later) - sum(topic in (TIMER_TOPIC, DELAY_TOPIC) for topic, _, _ in gone)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", tiered(8, in_ci=1))
+@pytest.mark.parametrize("size", [1, 8, 4096])
+@pytest.mark.parametrize("when", ["running", "stopped", "killed"])
+def test_a_lone_broker_goes_on_after_damage(when, size, seed, caplog):
+    settings = replace(ONE, segment_bytes=SEGMENT_BYTES)
+    run_simulation(lambda sim: scenario(sim, when, size, caplog), seed=seed, settings=settings, limit_s=2000)
