@@ -224,6 +224,48 @@ def test_a_relay_outlives_a_locked_database(namesrv: str, fresh: Names, tmp_path
         assert outbox.pending(db) == 0
 
 
+@pytest.mark.parametrize("error", ["no such table", "file is not a database", "unable to open database file"])
+def test_a_relay_outlives_any_error_of_its_database(error, tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(outbox.relay, "RETRY_S", 0.01)
+    monkeypatch.setattr(outbox.relay, "REMIND_S", 0.03)
+    path, good, bad = tmp_path / "link.db", tmp_path / "shop.db", tmp_path / "bad.db"
+    if error == "file is not a database":
+        bad.write_bytes(b"x" * 4096)
+    elif error == "unable to open database file":
+        bad.mkdir()
+
+    def point_at(target: Path) -> None:
+        (tmp_path / "next").symlink_to(target)
+        (tmp_path / "next").replace(path)
+
+    async def body() -> None:
+        cluster = Cluster({"a": 1}, topics={"t": 1})
+        point_at(good)
+        async with client_of(cluster) as mq, outbox.open_relay(mq, path) as relay:
+            point_at(bad)
+            await until(lambda: "still waiting" in caplog.text)
+            put_all(good, "t", "lamp")
+            point_at(good)
+            with anyio.fail_after(15):
+                await relay.drain()
+        assert cluster.groups["a"].bodies == [b"lamp"]
+
+    anyio.run(body, backend="trio")
+    first, *reminders, last = [record for record in caplog.records if record.name == "trimq.outbox"]
+    assert (first.levelname, {each.levelname for each in reminders}) == ("WARNING", {"ERROR"})
+    assert all(error in each.message for each in (first, *reminders))
+    assert "works again" in last.message
+
+
+def test_a_relay_does_not_start_on_a_file_that_it_cannot_open(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with client_of(Cluster({"a": 1}, topics={})) as mq:
+            with pytest.raises(sqlite3.OperationalError, match="unable to open"):
+                await relay_all(mq, tmp_path / "missing" / "shop.db")
+
+    anyio.run(body, backend="trio")
+
+
 def test_a_locked_database_is_not_called_one_without_tables(tmp_path: Path) -> None:
     path = tmp_path / "shop.db"
     with closing(shop(path)) as other, closing(sqlite3.connect(path, timeout=0)) as db:

@@ -33,7 +33,7 @@ may have moved since a batch was stored, so the ids of the first batch for each 
 queue's earlier replica groups.
 
 **Locking.** The same statements serve SQLite and PostgreSQL. Relays exclude each other with SQLite's write lock, or
-with a PostgreSQL advisory lock, which does not block `put`.
+with a PostgreSQL advisory lock, which does not block `put`. No lock is held while a batch is sent.
 """
 
 from trimq.outbox.relay import Relay, open_relay

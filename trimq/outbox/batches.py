@@ -1,4 +1,8 @@
-"""The relay's record of what it sends. Each function that takes a connection runs inside one transaction."""
+"""The relay's record of what it sends. Each function that takes a connection runs inside one transaction.
+
+Such a function may be repeated after it was committed, or run long after its arguments were read. So it first checks
+that its batch or rows are still as the relay saw them.
+"""
 
 from __future__ import annotations
 

@@ -7,24 +7,21 @@ import re
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
+
+import anyio.to_thread
 
 from trimq.errors import BadRequest
+from trimq.outbox.postgres import Postgres
 
-if TYPE_CHECKING:
-    pass
-
-__all__ = ["Connection", "Postgres", "Sqlite", "database_at", "driver_of", "explain_sqlite_errors", "is_async", "run"]
+__all__ = ["Connection", "Sqlite", "database_at", "driver_of", "explain_sqlite_errors", "is_async", "run"]
 
 T = TypeVar("T")
 
 LOCKED_S: Final = 5.0
-"""The timeout of one wait for a database lock. It is short, because closing the relay waits for that thread."""
-TURN: Final = 0x7472696D71
-"""The key of the PostgreSQL advisory lock that relays take: "trimq" in ASCII."""
+"""The timeout of one wait for SQLite's lock. It is short, because closing the relay waits for that thread."""
 _POSTGRES_ADDRESS: Final = re.compile(
     r"postgres(ql)?://|(\s*\w+\s*=.*\s|\s*)(host|hostaddr|port|dbname|user|password|service)\s*=", re.DOTALL
 )
@@ -86,78 +83,46 @@ def explain_sqlite_errors() -> Iterator[None]:
     except sqlite3.OperationalError as error:
         if "no such table" in str(error):
             advice = "call trimq.outbox.create(db) once first"
-        elif _is_transient(error):
+        elif _is_locked_or_full(error):
             advice = "nothing was written: roll back and retry the transaction, or give connect() a longer timeout"
         else:
             advice = "nothing was written"
         raise BadRequest(f"cannot write to the outbox: {error}", advice=advice) from error
 
 
-def _is_transient(error: sqlite3.OperationalError) -> bool:
-    """Return whether the error is transient: the database is locked or full, not corrupt or missing."""
-    return error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL)
+def _is_locked_or_full(error: Exception) -> bool:
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    return code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL)
 
 
 class Sqlite:
     """The relay's access to an SQLite file."""
 
+    error: type[Exception] = sqlite3.Error
+
     def __init__(self, path: Path) -> None:
         self.name = str(path)
 
-    def transact(self, work: Callable[..., T], *args: object) -> T:
+    async def write(self, work: Callable[..., T], *args: object) -> T:
         """Run `work` in one transaction on a new connection. If it fails, closing the connection rolls back."""
-        with closing(sqlite3.connect(self.name, timeout=LOCKED_S, isolation_level=None)) as db:
-            db.execute("BEGIN IMMEDIATE")
-            result = work(db, *args)
-            db.execute("COMMIT")
-            return result
 
-    def is_transient(self, error: Exception) -> bool:
-        return isinstance(error, sqlite3.OperationalError) and _is_transient(error)
+        def transaction() -> T:
+            with closing(sqlite3.connect(self.name, timeout=LOCKED_S, isolation_level=None)) as db:
+                db.execute("BEGIN IMMEDIATE")
+                result = work(db, *args)
+                db.execute("COMMIT")
+                return result
+
+        return await anyio.to_thread.run_sync(transaction)
+
+    read = write
+
+    def is_misconfigured(self, error: Exception) -> bool:
+        """Return whether an error at the start means that the file cannot be an outbox."""
+        return not _is_locked_or_full(error)
 
     def close(self) -> None:
         pass
-
-
-class Postgres:
-    """The relay's access to a PostgreSQL database, through one connection that is reopened after a failure."""
-
-    def __init__(self, address: str) -> None:
-        try:
-            import psycopg
-        except ImportError:
-            raise BadRequest("a PostgreSQL outbox requires psycopg", advice="pip install 'psycopg[binary]'") from None
-
-        try:
-            psycopg.conninfo.conninfo_to_dict(address)
-        except psycopg.ProgrammingError:
-            raise BadRequest(
-                "the PostgreSQL connection string is malformed", advice="check its keywords and quoting"
-            ) from None
-        self.name = "PostgreSQL"  # the address may contain a password
-        # Without a client encoding, a SQL_ASCII database returns text as bytes.
-        self._connect = partial(psycopg.connect, address, connect_timeout=int(LOCKED_S), client_encoding="utf8")
-        self._lost: type[Exception] = psycopg.OperationalError
-        self._db: Any = None
-
-    def transact(self, work: Callable[..., T], *args: object) -> T:
-        if self._db is None:
-            self._db = self._connect()
-        try:
-            with self._db.transaction():
-                run(self._db, "SELECT pg_advisory_xact_lock(?)", TURN)
-                return work(self._db, *args)
-        except self._lost:
-            self.close()
-            raise
-
-    def is_transient(self, error: Exception) -> bool:
-        return isinstance(error, self._lost)
-
-    def close(self) -> None:
-        db, self._db = self._db, None
-        if db is not None:
-            db.close()
 
 
 def database_at(path: str | Path) -> Sqlite | Postgres:

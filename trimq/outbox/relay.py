@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import zlib
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import takewhile
@@ -12,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import anyio
-import anyio.to_thread
 
 from trimq.client.connection import Instance, refusal, unacknowledged
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, check_flag, is_postponed, prepare, send_fields
@@ -34,7 +34,8 @@ from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP, OUTBOX_GROUP, check_topic
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
-from trimq.outbox.database import Postgres, Sqlite, database_at
+from trimq.outbox.database import Sqlite, database_at
+from trimq.outbox.postgres import Postgres
 from trimq.outbox.tables import COMPRESS_OVER, create_for_relay, pending
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -54,6 +55,8 @@ POLL_S: Final = 0.2
 """The interval at which the relay polls for new rows, unless `notify` wakes it earlier."""
 RESPONSE_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 1.0
+REMIND_S: Final = 60.0
+"""The interval at which the relay logs that its database still fails."""
 GONE_S: Final = 60.0
 """How long an open batch waits for a queue that is gone. A drained replica group looks the same while it restarts."""
 REDIRECTS_MAX: Final = 6
@@ -71,6 +74,33 @@ class Observer(Protocol):
 
     async def repeated(self, message: Message, first: Receipt) -> None:
         """A row was not stored, because it repeats an idempotency key. After a `TrimqError`, this is called again."""
+
+
+class _Outage:
+    """Logs the failures of one transaction: the first, a reminder while they go on, and their end."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._began = self._logged_at = anyio.current_time()
+        self._errors: deque[str] = deque(maxlen=4)
+        """The latest errors. They differ if the attempts go to several hosts."""
+
+    def failed(self, error: Exception) -> None:
+        is_first = not self._errors
+        self._errors.append(" ".join(str(error).split()))
+        if is_first:
+            self._log(logging.WARNING, "the outbox is waiting for its database", error=self._errors[0])
+        elif anyio.current_time() >= self._logged_at + REMIND_S:
+            distinct = "; ".join(dict.fromkeys(self._errors))
+            self._log(logging.ERROR, "the outbox is still waiting for its database", error=distinct)
+
+    def end(self) -> None:
+        if self._errors:  # a warning, so that it appears wherever the first line did
+            self._log(logging.WARNING, "the outbox's database works again")
+
+    def _log(self, level: int, event: str, **facts: str) -> None:
+        self._logged_at = anyio.current_time()
+        log.log(level, event, extra={"path": self._name, **facts, "waited_s": round(self._logged_at - self._began)})
 
 
 class Relay:
@@ -122,20 +152,20 @@ class Relay:
     # The relay loop
 
     async def run(self) -> None:
-        """Send rows until cancelled, retrying after transient errors."""
+        """Send rows until cancelled, retrying after the errors of brokers and of the database."""
         waits = False
         while True:
             self._wake = anyio.Event()
             try:
                 # First resend, unchanged, the batches that an earlier run or another relay left open.
-                for begun in await self._with_db(batches.unsettled):
+                for begun in await self._read(batches.unsettled):
                     await self._resend(begun)
                 requested = self._requested
                 while (batch := await self._next()) is not None:
                     await self._send(batch, again=False)
                     requested = self._requested
                 waits = False
-                if not await self._with_db(pending):  # another relay may still be sending
+                if not await self._read(pending):  # another relay may still be sending
                     self._responded = requested
                     moved, self._moved = self._moved, anyio.Event()
                     moved.set()
@@ -166,26 +196,30 @@ class Relay:
                 "the queue of an unconfirmed batch no longer exists: its rows are sent again, and may be duplicates",
                 extra={"queue": str(batch.queue), "ids": " ".join(row.message.id for row in batch.rows)},
             )
-            await self._with_db(batches.refused, batch, None)
+            await self._write(batches.refused, batch, None)
 
     def _new_pid(self) -> str:
         return f"{self._instance.rng.getrandbits(64):016x}"
 
-    async def _with_db(self, work: Callable[..., T], *args: object) -> T:
-        """Run `work` in a worker thread as one transaction, retrying while the database is locked or unavailable."""
+    async def _read(self, work: Callable[..., T], *args: object) -> T:
+        return await self._retry(partial(self._place.read, work, *args))
 
-        waits = False
+    async def _write(self, work: Callable[..., T], *args: object) -> T:
+        return await self._retry(partial(self._place.write, work, *args))
+
+    async def _retry(self, transaction: Callable[[], Awaitable[T]], *, starting: bool = False) -> T:
+        """Repeat a transaction until the database confirms it. An attempt that failed may have been committed."""
+        outage = _Outage(self._place.name)
         while True:
             try:
-                return await anyio.to_thread.run_sync(partial(self._place.transact, work, *args))
-            except Exception as error:
-                if not self._place.is_transient(error):
+                result = await transaction()
+            except self._place.error as error:
+                if starting and self._place.is_misconfigured(error):
                     raise
-                if not waits:
-                    log.warning(
-                        "the outbox is waiting for its database", extra={"path": self._place.name, "error": str(error)}
-                    )
-                waits = True
+                outage.failed(error)
+            else:
+                outage.end()
+                return result
             await anyio.sleep(RETRY_S)
 
     async def _next(self) -> Batch | None:
@@ -218,7 +252,7 @@ class Relay:
             if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
                 break
             chosen.append(row)
-        return await self._with_db(batches.assign, queue, chosen, self._new_pid())
+        return await self._write(batches.assign, queue, chosen, self._new_pid())
 
     async def _send_keyed(self, route: Route, rows: Sequence[Row]) -> bool:
         """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
@@ -256,14 +290,14 @@ class Relay:
                 self.duplicates += receipt.duplicate
 
         chosen = [head, *takewhile(may_follow, others)]
-        if not await self._with_db(batches.begin_keyed, chosen):
+        if not await self._write(batches.begin_keyed, chosen):
             return False
         started = anyio.current_time()
         ended, failures = list[tuple[Row, str | None]](), list[TrimqError]()
         async with anyio.create_task_group() as tasks:
             for row in chosen:
                 tasks.start_soon(send, row)
-        await self._with_db(batches.end_rows, ended)
+        await self._write(batches.end_rows, ended)
         if failures:  # the other topics get as much time as this attempt may have taken
             self._postpone(head.message.topic, failures[0], anyio.current_time() - started)
         return True
@@ -294,7 +328,7 @@ class Relay:
         """
         if anyio.current_time() >= self._reroute_at:
             self._unroutable.clear()
-        while rows := await self._with_db(batches.open_rows, list(self._unroutable)):
+        while rows := await self._read(batches.open_rows, list(self._unroutable)):
             for at, row in enumerate(rows):
                 topic = row.message.topic
                 if topic in self._unroutable:
@@ -310,7 +344,7 @@ class Relay:
                         route = await self._reachable(route, row)
                     return route, rows[at:]
                 except BadName as error:  # earlier releases let `put` store such a row
-                    await self._with_db(batches.end_rows, [(row, str(error))])
+                    await self._write(batches.end_rows, [(row, str(error))])
                 except NoRoute as error:
                     self._postpone(topic, error, anyio.current_time() - started)
         if self._unroutable:
@@ -386,7 +420,7 @@ class Relay:
             for row in batch.rows:
                 check_flag(row.message.flag)
         except BadRequest as error:  # earlier releases let `put` store such a row, and could not send its batch
-            await self._with_db(batches.refused, batch, str(error) if len(batch.rows) == 1 else None)
+            await self._write(batches.refused, batch, str(error) if len(batch.rows) == 1 else None)
             return
         stream, again = stream_of(batch.queue), again or batch.restored
         if batch.queue.group == LOGICAL_GROUP:
@@ -397,7 +431,7 @@ class Relay:
         duplicate = bool(response.ext.get("dup"))
         if response.code in _SEQUENCE_CONFLICT or (duplicate and not batch.identified):
             self._items.clear()
-            if await self._with_db(batches.recover, batch, self._new_pid()):
+            if await self._write(batches.recover, batch, self._new_pid()):
                 log.warning(
                     "the broker is ahead of the outbox's database, as after a restore: checking pending rows by id",
                     extra={"path": self._place.name, "group": group},
@@ -411,12 +445,12 @@ class Relay:
             self.duplicates += len(batch.rows) if duplicate else 0
             if self._observer is not None:
                 await self._observer.stored(batch.queue.topic, group, int(response.ext.get("queueOffset", 0)))
-            await self._with_db(batches.settle, batch)
+            await self._write(batches.settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
         elif rejects_message(response) or response.code in _REFUSED_HERE:
             # An attempt whose response was lost may have been stored. The next offer finds that out.
             self._confirmed.pop(stream, None)
-            await self._with_db(batches.refused, batch, await self._final_error(batch, response, group))
+            await self._write(batches.refused, batch, await self._final_error(batch, response, group))
         else:
             raise refusal(response, group)
 
@@ -485,7 +519,9 @@ class Relay:
 async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
     """Run a `Relay`, which sends the rows of a database's outbox, for the duration of the block.
 
-    The outbox's tables are created or upgraded if necessary.
+    The outbox's tables are created or upgraded if necessary. Entering the block waits for a database that is locked or
+    refuses the connection, and raises for a missing right or an unusable file. From then on, the relay logs every
+    database error and retries.
 
     Args:
         client: The client to send with.
@@ -501,7 +537,7 @@ async def running_relay(client: Client, path: str | Path, observer: Observer | N
     place = database_at(path)
     relay = Relay(client, place, observer)
     try:
-        await relay._with_db(create_for_relay)
+        await relay._retry(partial(place.write, create_for_relay), starting=True)
         async with open_background() as tasks:
             tasks.start_soon(relay.run)
             yield relay

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from importlib import import_module
@@ -59,6 +60,22 @@ _SCHEMA: Final = {
 }
 _BIGINT_COLUMNS: Final = {"trimq_outbox": "batch", "trimq_outbox_batch": "first"}
 """For each table, the column that older versions created with 32 bits in PostgreSQL."""
+_RIGHTS: Final = (
+    ("SELECT", "trimq_outbox"),
+    ("UPDATE", "trimq_outbox"),
+    ("DELETE", "trimq_outbox"),
+    ("SELECT", "trimq_outbox_batch"),
+)
+"""The rights that every relay needs."""
+_BATCH_RIGHTS: Final = (
+    ("INSERT", "trimq_outbox_batch"),
+    ("DELETE", "trimq_outbox_batch"),
+    ("USAGE", "trimq_outbox_batch_number_seq"),
+    ("SELECT", "trimq_outbox_state"),
+    ("INSERT", "trimq_outbox_state"),
+    ("UPDATE", "trimq_outbox_state"),
+)
+"""The further rights that a relay needs for rows without an idempotency key."""
 _INSERT: Final = "INSERT INTO trimq_outbox (topic, body, fields) VALUES ({}, {}, {})"
 
 
@@ -225,3 +242,23 @@ def create_for_relay(db: Connection) -> None:
                 f"the outbox's tables must be created or upgraded: {error}",
                 advice="call trimq.outbox.create(db) once as their owner",
             ) from error
+    if not isinstance(db, sqlite3.Connection):
+        _require(db, _RIGHTS)
+        without_key = "SELECT 1 FROM trimq_outbox WHERE error IS NULL AND strpos(fields, ?) = 0 LIMIT 1"
+        if run(db, without_key, '"idempotency_key"').fetchone():
+            _require(db, _BATCH_RIGHTS)
+
+
+def _require(db: Connection, rights: Sequence[tuple[str, str]]) -> None:
+    """Raise `BadRequest` if the PostgreSQL role lacks one of these rights. A running relay would only log that."""
+    checks = {
+        "USAGE": "has_sequence_privilege(to_regclass(?::text)::oid, 'USAGE, UPDATE')",  # either allows `nextval`
+        "DELETE": "has_table_privilege(?::text, 'DELETE')",
+    }
+    for right, name in rights:
+        check = checks.get(right, f"has_any_column_privilege(?::text, '{right}')")
+        if run(db, f"SELECT {check}", name).fetchone() == (False,):
+            raise BadRequest(
+                f"the relay's role lacks the right {right} on {name}",
+                advice="let it read and write the outbox's tables, and use their sequences",
+            )
