@@ -1,8 +1,8 @@
 """The broker's command line: `python -m broker -c a.conf [-c b.conf ...] [-n host:9876;host:9876]`.
 
 Each `-c` file configures one replica of one replica group. The exit status is 0 after SIGTERM or SIGINT, 1 if the
-broker cannot start (with a one-line reason), and 2 for a usage error. Only this module reads the environment, the host
-name and the system's randomness.
+broker cannot start (with a one-line reason), and 2 for a usage error. Only this module reads the environment and the
+host name.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import ipaddress
 import json
 import logging
 import os
-import random
 import signal
 import socket
 import sys
@@ -27,17 +26,14 @@ import trio
 
 from broker.collector import keep_heap_small, quiet_collector
 from broker.config import BrokerConfig, ConfigError, Loaded, load_config
+from broker.env import system_env
 from broker.log.compiled import make_run
-from broker.process import Broker, Env, StartError, check_configs, open_broker
+from broker.process import Broker, Env, Replica, StartError, check_configs, open_broker
 from broker.processes import READY, STARTED, die_with_parent, report, run_processes
 from broker.replication.readiness import why_not_ready
 from broker.store.dispatch import COMPILED
-from broker.store.fs import open_file_system
 from trimq.errors import first_cause
 from trimq.logs import setup
-from trimq.platform import boot_id, resident_bytes
-from trimq.remoting.listening import Descriptors
-from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.systemd import Systemd
 from trimq.typed_values import address_list
 from trimq.version import full_version
@@ -117,28 +113,11 @@ Surround = Callable[[Env], AbstractAsyncContextManager[Env]]
 """Wraps the broker's `Env` while it runs. A drill uses it to inject faults."""
 
 
-def system_env(seed: str | None = None, replicas: int = 1) -> Env:
-    """Return this machine's clock, network and disks."""
-    return Env(
-        clock=SystemClock(),
-        network=TrioNetwork(),
-        open_fs=open_file_system,
-        seed=seed or f"{random.SystemRandom().getrandbits(128):032x}",
-        connections_max=max(1, connection_limit() // replicas),
-        descriptors=Descriptors(connection_limit(most=sys.maxsize)),
-        pid=os.getpid(),
-        version=full_version(),
-        boot_id=boot_id(),
-        resident_bytes=resident_bytes,
-        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
-    )
-
-
 async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround: Surround) -> None:
     """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
     configs = [one.config for one in loaded]
     systemd = Systemd()
-    plain = system_env(arguments.seed, len(configs))
+    plain = system_env(arguments.seed)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
 
@@ -190,8 +169,13 @@ async def _serve(
             report(READY, where)
         else:
             _print_ready(configs[0], where)
-        _warn_if_open(broker)
-        await keep_heap_small()
+        await keep_serving(broker.replicas)
+
+
+async def keep_serving(replicas: Sequence[Replica]) -> None:
+    """Run until cancelled, in a process that exists for these replicas. Call it once they are ready."""
+    _warn_if_open(replicas)
+    await keep_heap_small()
 
 
 def warn_if_not_compiled() -> None:
@@ -225,8 +209,8 @@ def _print_ready(first: BrokerConfig, where: str) -> None:
     print(f"The broker is ready: {where} ({';'.join(first.namesrv) or 'no name server'})", flush=True)
 
 
-def _warn_if_open(broker: Broker) -> None:
-    open_to_all = [each for each in broker.replicas if not each.parts.access.on and not _on_loopback(each.config)]
+def _warn_if_open(replicas: Sequence[Replica]) -> None:
+    open_to_all = [each for each in replicas if not each.parts.access.on and not _on_loopback(each.config)]
     if open_to_all:
         log.warning(
             "authentication is off, so any client that can reach this broker has access: run `trimq account create "

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import random
+import sys
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from broker.object_stores import object_store
+from broker.store.fs import open_file_system
+from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.listening import Descriptors
-from trimq.version import VERSION
+from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
+from trimq.version import VERSION, full_version
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -18,7 +23,7 @@ if TYPE_CHECKING:
     from broker.store.tier import ObjectStore
     from trimq.env import Clock, Network
 
-__all__ = ["Env"]
+__all__ = ["Env", "system_env"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +42,7 @@ class Env:
     Every process run needs a new seed, because store ids, message ids and election timeouts are derived from it.
     """
     connections_max: int = 10_000
-    """The maximum number of client connections per replica, derived from the file descriptor limit."""
+    """The maximum number of client connections. `open_broker` divides it among the configured replicas."""
     descriptors: Descriptors = field(default_factory=Descriptors)
     """Limits the connections of all replicas together, including those that are added at run time."""
     boot_id: str = ""
@@ -56,3 +61,19 @@ class Env:
     def rng(self, node: str, purpose: str) -> random.Random:
         """Return a reproducible random stream for one purpose on one node, independent of all other streams."""
         return random.Random(f"{self.seed}/{node}/{purpose}")
+
+
+def system_env(seed: str | None = None) -> Env:
+    """Return this machine's clock, network, disks and limits. Every broker outside a simulation starts from this."""
+    return Env(
+        clock=SystemClock(),
+        network=TrioNetwork(),
+        open_fs=open_file_system,
+        seed=seed or f"{random.SystemRandom().getrandbits(128):032x}",
+        descriptors=Descriptors(connection_limit(most=sys.maxsize)),
+        pid=os.getpid(),
+        version=full_version(),
+        boot_id=boot_id(),
+        resident_bytes=resident_bytes,
+        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+    )

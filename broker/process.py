@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import trio
@@ -57,6 +58,8 @@ async def open_broker(
     Raises `StartError` with a one-line reason, such as a port in use, or a store of another cluster or a newer format.
     """
     check_configs(configs)
+    connections_max = min(env.connections_max, env.descriptors.free)
+    env = replace(env, connections_max=max(1, connections_max // len(configs)))
     broker = Broker(len(configs))
     failure: StartError | None = None
     async with trio.open_nursery() as nursery:

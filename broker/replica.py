@@ -46,6 +46,7 @@ from trimq.prometheus import Family, gauge
 from trimq.remoting.address_page import fetch_addresses
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.gateway import Gateway, GatewayStatistics
+from trimq.remoting.listening import Descriptors
 from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
 from trimq.remoting.tls import ServerTls, dialing
@@ -94,8 +95,9 @@ class _Front:
 class _GatedNetwork:
     """A network that accepts connections immediately, but serves them only once `opened` is set."""
 
-    def __init__(self, network: Network, opened: trio.Event) -> None:
+    def __init__(self, network: Network, opened: trio.Event, descriptors: Descriptors) -> None:
         self._network = network
+        self._descriptors = descriptors
         self._opened = opened
 
     async def connect(self, host: str, port: int) -> Stream:
@@ -103,7 +105,11 @@ class _GatedNetwork:
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         async def handle(stream: Stream) -> None:
-            await self._opened.wait()
+            if not self._opened.is_set() and self._descriptors.free <= 0:
+                await stream.aclose()
+                return
+            with self._descriptors.held():
+                await self._opened.wait()
             await handler(stream)
 
         await self._network.serve(handle, host, port, task_status=task_status)
@@ -172,7 +178,7 @@ async def open_replica(
         server = RemotingServer(
             front, limits=limits, tls=tls, grpc=grpc, screen=front.screen, descriptors=env.descriptors
         )
-        gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)
+        gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened, env.descriptors)
         port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))
         opened = await open_listeners(listeners, gated, server, config, port)
         address = _address(config, port)
@@ -339,6 +345,7 @@ async def open_listeners(
         allowed_origins=config.web_socket_origins,
         frame_max_bytes=config.max_frame_bytes,
         tls=server.tls,
+        descriptors=server.descriptors,
     )
     web_socket_port = 0
     if config.web_socket:

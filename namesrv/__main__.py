@@ -20,11 +20,9 @@ import trio
 
 from namesrv.config import ConfigError, NamesrvConfig, read
 from namesrv.kv_config import KVFile
-from namesrv.server import serve_namesrv
+from namesrv.process import open_name_server
 from trimq.errors import first_cause
 from trimq.logs import setup
-from trimq.remoting.listening import ServerLimits
-from trimq.remoting.system import TrioNetwork, connection_limit
 from trimq.remoting.tls import CertificateError
 from trimq.version import full_version
 
@@ -51,16 +49,9 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 async def _run(config: NamesrvConfig, kv: KVFile) -> None:
     """Serve until a signal arrives. The handlers are installed first, so an early signal is not lost."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with trio.open_nursery() as nursery:
-
-            async def stop_on_signal() -> None:
-                async for number in signals:
-                    log.info("name server is stopping", extra={"signal": signal.Signals(number).name})
-                    nursery.cancel_scope.cancel()
-
-            nursery.start_soon(stop_on_signal)
-            limits = ServerLimits(connections_max=connection_limit(reserve=32))
-            await serve_namesrv(config, TrioNetwork(), kv=kv, limits=limits)
+        async with open_name_server(config, kv, sharing=None):
+            number = await anext(signals)
+            log.info("name server is stopping", extra={"signal": signal.Signals(number).name})
 
 
 def explain(error: BaseException, config: NamesrvConfig) -> str:

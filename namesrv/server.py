@@ -35,6 +35,7 @@ from trimq.grpc.route import Routing
 from trimq.grpc.settings import SettingsOnly
 from trimq.remoting.client import RemotingClient, open_remoting_client
 from trimq.remoting.gateway import Gateway
+from trimq.remoting.listening import Descriptors
 from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
@@ -210,7 +211,12 @@ async def _open_gateway(
     nursery: trio.Nursery, config: NamesrvConfig, network: Network, remoting: RemotingServer, port: int
 ) -> None:
     """Start the WebSocket gateway for browsers. If its port is in use, log a warning and continue without it."""
-    gateway = Gateway(remoting.handle, allowed_origins=config.web_socket_allowed_origins, tls=remoting.tls)
+    gateway = Gateway(
+        remoting.handle,
+        allowed_origins=config.web_socket_allowed_origins,
+        tls=remoting.tls,
+        descriptors=remoting.descriptors,
+    )
     try:
         await nursery.start(gateway.serve, network, config.bind_address, port + PORT_OFFSET)
     except OSError as error:
@@ -251,8 +257,10 @@ async def serve_namesrv(
             **LiteSubscribing(is_unreachable=requests.is_unreachable).kinds,
         }
         grpc.open(kinds, settings, requests.serve)
+        limits = limits or ServerLimits()
+        descriptors = Descriptors(limits.connections_max)
         remoting = RemotingServer(
-            server, limits=limits or ServerLimits(), tls=tls, grpc=grpc, screen=server.limits.refuses
+            server, limits=limits, tls=tls, grpc=grpc, screen=server.limits.refuses, descriptors=descriptors
         )
         try:
             port = await nursery.start(remoting.serve, network, config.bind_address, config.listen_port)

@@ -7,7 +7,6 @@ Both are the real servers on real ports, so any client can connect to them. Use 
 from __future__ import annotations
 
 import os
-import random
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -21,12 +20,10 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, TypeVarTuple
 import trio
 
 from trimq.message.names import DEFAULT_TOPIC
-from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.client import open_remoting_client
-from trimq.remoting.system import SystemClock, TrioNetwork
+from trimq.remoting.system import TrioNetwork
 from trimq.servers import BUILTINS
 from trimq.typed_text import read_settings
-from trimq.version import full_version
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -143,23 +140,15 @@ def standalone_config(path: Path | None = None, defaults: Mapping[str, str] | No
 async def open_servers(directory: Path | None, port: int, config: BrokerConfig) -> AsyncIterator[tuple[str, Replica]]:
     """Run a name server on `port`, and a broker with `config`. Yields the name server's address and the replica."""
     from broker.config import Strategy
-    from broker.process import Env, open_broker
-    from broker.store.fs import open_file_system
+    from broker.env import system_env
+    from broker.process import open_broker
     from namesrv.config import NamesrvConfig
     from namesrv.kv_config import KVFile
-    from namesrv.server import serve_namesrv
+    from namesrv.process import open_name_server
 
-    network = TrioNetwork()
-    env = Env(
-        clock=SystemClock(),
-        network=network,
-        resident_bytes=resident_bytes,
-        open_fs=open_file_system if directory is not None else _in_memory,
-        seed=f"{random.SystemRandom().getrandbits(128):032x}",
-        pid=os.getpid(),
-        version=full_version(),
-        boot_id=boot_id(),
-    )
+    env = system_env()
+    if directory is None:
+        env = replace(env, open_fs=_in_memory)
     shared = NamesrvConfig(
         listen_port=port,
         bind_address=config.bind_address,
@@ -178,16 +167,15 @@ async def open_servers(directory: Path | None, port: int, config: BrokerConfig) 
     host = config.bind_address
     if config.listens_everywhere and config.tls_trusted:  # use the name in the certificate
         host = config.broker_ip.partition(":")[0]
-    async with trio.open_nursery() as outer:
-        kv = KVFile(directory / "kvConfig.json") if directory is not None else None
-        namesrv = f"{host}:{await outer.start(partial(serve_namesrv, shared, network, kv=kv))}"
+    kv = KVFile(directory / "kvConfig.json") if directory is not None else None
+    async with open_name_server(shared, kv, sharing=env.descriptors) as namesrv_port:
+        namesrv = f"{host}:{namesrv_port}"
         store = str(directory / "store") if directory is not None else "memory"
         config = replace(config, namesrv=(namesrv,), strategy=Strategy.LOCAL, store_dir=store)
         async with open_broker([config], env) as broker:
             await broker.wait_ready()
             await until_listed(namesrv, broker.replicas[0])
             yield namesrv, broker.replicas[0]
-        outer.cancel_scope.cancel()  # after the broker, so that it can unregister
 
 
 def _in_memory(_: str) -> AbstractAsyncContextManager[FileSystem]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import replace
-from functools import partial
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -58,16 +56,12 @@ def node(directory: Path, log_level: str) -> None:
 @asynccontextmanager
 async def _with_name_server(env: Env) -> AsyncIterator[Env]:
     """Start the name server before the broker, and stop it afterwards. They share the file descriptor limit."""
-    import trio
-
     from broker.process import StartError
     from namesrv.__main__ import explain
     from namesrv.config import ConfigError, read
     from namesrv.kv_config import KVFile
-    from namesrv.server import serve_namesrv
+    from namesrv.process import open_name_server
     from trimq.errors import first_cause
-    from trimq.remoting.listening import ServerLimits
-    from trimq.remoting.system import connection_limit
 
     try:
         config, notices = read(NAMESRV_CONF, environment=os.environ)
@@ -75,17 +69,13 @@ async def _with_name_server(env: Env) -> AsyncIterator[Env]:
         raise StartError(str(error)) from None
     for notice in notices:
         log.warning("configuration: %s", notice, extra={"file": str(NAMESRV_CONF)})
-    alone = connection_limit()
-    shared = max(1, connection_limit(most=2 * alone) // 2)
-    limits, kv = ServerLimits(connections_max=shared), KVFile(Path(config.kv_config_path))
-    async with trio.open_nursery() as nursery:
+    kv = KVFile(Path(config.kv_config_path))
+    async with AsyncExitStack() as stack:
         why = ""
         try:
-            await nursery.start(partial(serve_namesrv, config, env.network, kv=kv, limits=limits))
+            await stack.enter_async_context(open_name_server(config, kv, sharing=env.descriptors))
         except* (OSError, ValueError) as errors:
             why = explain(first_cause(errors), config)
         if why:
             raise StartError(f"name server: {why}")
-        env.descriptors.free -= shared
-        yield replace(env, connections_max=max(1, env.connections_max * shared // alone))
-        nursery.cancel_scope.cancel()
+        yield env

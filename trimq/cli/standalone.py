@@ -75,12 +75,10 @@ def command(
     import trio
 
     from trimq.logs import setup
-    from trimq.platform import raise_open_files_limit
     from trimq.typed_text import real_path
     from trimq.typed_values import ConfigError
 
     setup(log_level)
-    raise_open_files_limit()  # 256 by default on macOS
     try:
         directory = real_path("--dir", directory, os.environ)
         config = _configure(path, port, broker_port, bind, quiet=print_address)
@@ -133,8 +131,8 @@ async def _run(
     """Serve until a signal arrives."""
     import trio
 
-    from broker.__main__ import warn_if_not_compiled
-    from broker.collector import keep_heap_small, quiet_collector
+    from broker.__main__ import keep_serving, warn_if_not_compiled
+    from broker.collector import quiet_collector
     from trimq.standalone import open_servers
 
     if console_port != -1 and config.tls is not None and config.tls.required:
@@ -156,7 +154,6 @@ async def _run(
             nursery.start_soon(stop_on_signal)
             async with open_servers(directory, port, config) as (namesrv, replica):
                 quiet_collector()
-                nursery.start_soon(keep_heap_small)
                 click.echo(
                     namesrv
                     if print_address
@@ -167,7 +164,7 @@ async def _run(
                 if replica.metrics_port and not print_address:
                     scheme = "http" if config.tls is None else "https"
                     click.echo(f"metrics: {scheme}://{namesrv.rpartition(':')[0]}:{replica.metrics_port}/metrics")
-                await trio.sleep_forever()
+                await keep_serving([replica])
 
 
 async def _open_console(nursery: trio.Nursery, namesrv: str, port: int, console_port: int | None) -> None:

@@ -32,8 +32,9 @@ __builtins__ = BUILTINS  # type: ignore[assignment]  # the functions below impor
 @contextmanager
 def _in_node(path: Path) -> Iterator[tuple[list[BrokerConfig], Env]]:
     """Yield the configurations of a node's directory or of one file. Relative paths mean what they do to the broker."""
-    from broker.__main__ import default_settings, system_env
+    from broker.__main__ import default_settings
     from broker.config import ConfigError, load_config
+    from broker.env import system_env
     from broker.process import StartError
 
     files = sorted(path.resolve().glob("broker*.conf")) if path.is_dir() else [path.resolve()]
@@ -148,20 +149,21 @@ async def _recover(path: Path, names: set[str]) -> None:
 @asynccontextmanager
 async def connect_to_stores(path: Path) -> AsyncIterator[Client]:
     """Yield an admin's client of a private cluster that runs on a stopped node's stores, without changing them."""
-    import trio
-
     from broker.stopped_stores import open_copies, read_only, with_added
     from namesrv.config import NamesrvConfig
-    from namesrv.server import serve_namesrv
+    from namesrv.process import open_name_server
     from trimq.client.client import open_client
     from trimq.standalone import until_listed
     from trimq.wire.signature import Credentials
 
     with _in_node(path) as (configs, env), TemporaryDirectory(prefix="trimq-") as scratch:
         configs = await with_added(configs, env)
-        async with trio.open_nursery() as nursery, read_only(configs, env, scratch) as unchanged:
-            private = NamesrvConfig(listen_port=0, bind_address="127.0.0.1", web_socket_enable=False)
-            namesrv = f"127.0.0.1:{await nursery.start(serve_namesrv, private, env.network)}"
+        private = NamesrvConfig(listen_port=0, bind_address="127.0.0.1", web_socket_enable=False)
+        async with (
+            open_name_server(private, sharing=env.descriptors) as port,
+            read_only(configs, env, scratch) as unchanged,
+        ):
+            namesrv = f"127.0.0.1:{port}"
             async with open_copies(configs, unchanged, namesrv) as copies:
                 for replica in copies.replicas:
                     await until_listed(namesrv, replica)
@@ -175,4 +177,3 @@ async def connect_to_stores(path: Path) -> AsyncIterator[Client]:
                     namesrv, env.network, env.clock, random.Random(), client_id="backup", credentials=next(admins, None)
                 ) as mq:
                     yield mq
-            nursery.cancel_scope.cancel()

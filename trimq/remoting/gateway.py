@@ -26,7 +26,7 @@ from wsproto.utilities import RemoteProtocolError
 
 from trimq.env import BROKEN, Network, Stream, StreamHandler, TaskStatus
 from trimq.logs import ThrottledLog
-from trimq.remoting.listening import BY_WEBSOCKET, serve_streams
+from trimq.remoting.listening import BY_WEBSOCKET, Descriptors, serve_streams
 from trimq.remoting.tls import ServerTls, TlsStream
 from trimq.remoting.unknown_protocols import FirstBytes, sniff
 from trimq.remoting.websocket import GOING_AWAY, Codec, WebSocketStream
@@ -95,6 +95,7 @@ class Gateway:
         origins_key: str = "webSocketAllowedOrigins",
         frame_max_bytes: int = MAX_FRAME_BYTES,
         tls: ServerTls | None = None,
+        descriptors: Descriptors | None = None,
     ) -> None:
         self._tls = None if tls is None else tls.with_http2(http2=False)  # Firefox would choose it
         self._handle = handle
@@ -102,6 +103,7 @@ class Gateway:
         self._origins_key = origins_key
         self._frame_max = frame_max_bytes
         self._streams: dict[WebSocketStream, _Watch] = {}
+        self._descriptors = descriptors or Descriptors()
         self._handshakes = 0
         self._refused = 0
         self._complaints = ThrottledLog(log)
@@ -118,13 +120,14 @@ class Gateway:
 
     async def accept(self, stream: Stream) -> None:
         """Perform the handshake and serve one connection. Client errors never propagate."""
-        if self._handshakes >= HANDSHAKES_MAX:
+        # Handshakes get at most half of the descriptors that clients have left, so that they cannot lock those out.
+        if self._handshakes >= min(HANDSHAKES_MAX, self._descriptors.free):
             await stream.aclose()
             return
         self._handshakes += 1
         opened: WebSocketStream | None = None
         try:
-            with trio.move_on_after(HANDSHAKE_S):
+            with self._descriptors.held(), trio.move_on_after(HANDSHAKE_S):
                 opened = await self._handshake(stream)
         except BROKEN as error:
             log.debug("WebSocket handshake failed", extra={"error": str(error)})

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import ipaddress
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -55,6 +56,15 @@ class Descriptors:
     """The file descriptors that are left for clients. Servers that share a process share one."""
 
     free: int = sys.maxsize
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Count a connection that no server counts yet, for the duration of the block."""
+        self.free -= 1
+        try:
+            yield
+        finally:
+            self.free += 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

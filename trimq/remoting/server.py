@@ -567,7 +567,7 @@ class RemotingServer:
         """Routine disconnects. They are rate-limited separately, so that they do not suppress warnings."""
         self._service = service
         self._connections: dict[int, Connection] = {}
-        self._descriptors = descriptors or Descriptors()
+        self.descriptors = descriptors or Descriptors()
         self._accepted = 0
         self._by_host: dict[str, int] = {}
         self._unauthenticated: dict[int, Connection] = {}
@@ -620,7 +620,7 @@ class RemotingServer:
         self._accepted += 1
         conn = Connection(self, self._accepted, stream)
         self._connections[conn.id] = self._unauthenticated[conn.id] = conn
-        self._descriptors.free -= 1
+        self.descriptors.free -= 1
         self._by_host[host] = self._by_host.get(host, 0) + 1
         try:
             async with trio.open_nursery() as conn._tasks:
@@ -634,7 +634,7 @@ class RemotingServer:
                     conn._tasks.cancel_scope.deadline = trio.current_time() + self.limits.linger_s
         finally:
             del self._connections[conn.id]
-            self._descriptors.free += 1
+            self.descriptors.free += 1
             self._drop_unauthenticated(conn)
             self._by_host[host] -= 1
             if not self._by_host[host]:
@@ -654,7 +654,7 @@ class RemotingServer:
             return f"the limit of {self.limits.connections_max} connections has been reached"
         if self._by_host.get(host, 0) >= self.limits.per_address:
             return f"{host} has reached the limit of {self.limits.per_address} connections (maxConnectionsPerAddress)"
-        if self._descriptors.free <= 0:
+        if self.descriptors.free <= 0:
             return "the server's limit of open files allows no more connections"
         return ""
 

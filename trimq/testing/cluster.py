@@ -15,18 +15,18 @@ in simulated time.
 from __future__ import annotations
 
 import errno
-import os
-import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskStatus
-from trimq.remoting.system import SystemClock, TrioNetwork
+from trimq.remoting.listening import Descriptors
+from trimq.remoting.system import TrioNetwork
 from trimq.standalone import SEGMENT_BYTES, START_S, ServerThread, until_listed
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ class _GatedNetwork:
 class _Node:
     """One broker. Its disk and its gate survive restarts."""
 
-    def __init__(self, name: str, peer_ports: dict[str, int], config: BrokerConfig) -> None:
+    def __init__(self, name: str, peer_ports: dict[str, int], config: BrokerConfig, descriptors: Descriptors) -> None:
         from broker.store.fs_memory import MemoryDisk
 
         self.name = name
@@ -160,6 +160,7 @@ class _Node:
         self.disk = MemoryDisk()
         self.broker: Broker | None = None
         self._config = config
+        self._descriptors = descriptors
         self._boots = 1
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
@@ -187,16 +188,16 @@ class _Node:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run one incarnation of the broker. Reports `started` once it is listening."""
-        from broker.process import Env, open_broker
+        from broker.env import system_env
+        from broker.process import open_broker
 
         self.gate.dead = False
         self._scope, self._ended = trio.CancelScope(), trio.Event()
-        env = Env(
-            clock=SystemClock(),
+        env = replace(
+            system_env(),
             network=_GatedNetwork(self.gate),
             open_fs=self._open_disk,
-            seed=f"{random.SystemRandom().getrandbits(128):032x}",
-            pid=os.getpid(),
+            descriptors=self._descriptors,
             boot_id=str(self._boots),
         )
         try:
@@ -269,13 +270,15 @@ class ClusterThread(ServerThread):
     @asynccontextmanager
     async def _open(self) -> AsyncIterator[None]:
         from broker.config import BrokerConfig, Peer, Strategy
+        from broker.env import system_env
         from namesrv.config import NamesrvConfig
-        from namesrv.server import serve_namesrv
+        from namesrv.process import open_name_server
 
         names = ("n0", "n1", "n2")
-        async with trio.open_nursery() as self._tasks:
-            config = NamesrvConfig(listen_port=0, bind_address=LOOPBACK, web_socket_enable=False)
-            self.namesrv = f"{LOOPBACK}:{await self._tasks.start(serve_namesrv, config, TrioNetwork())}"
+        descriptors = system_env().descriptors  # the nodes share this process's
+        config = NamesrvConfig(listen_port=0, bind_address=LOOPBACK, web_socket_enable=False)
+        async with open_name_server(config, sharing=descriptors) as port, trio.open_nursery() as self._tasks:
+            self.namesrv = f"{LOOPBACK}:{port}"
             ports: dict[str, int] = {}
             for name in names:
                 fields: dict[str, Any] = {
@@ -300,7 +303,7 @@ class ClusterThread(ServerThread):
                     store_dir=name,
                     **fields,
                 )
-                self._nodes[name] = _Node(name, ports, settings)
+                self._nodes[name] = _Node(name, ports, settings, descriptors)
             async with trio.open_nursery() as starting:
                 for node in self._nodes.values():
                     starting.start_soon(self._tasks.start, node.run)
