@@ -100,7 +100,7 @@ _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),
     CLEANUP_POLICY: ("DELETE", COMPACTION),
-    "queue.type": ("SimpleCQ",),
+    "queue.type": ("SimpleCQ", "BatchCQ"),  # how RocketMQ indexes a batch; consumers get the same messages
     KEEP_TIME: (),
     KEEP_BYTES: (),
     KEEP_UNTIL_DONE: ("true",),

@@ -10,11 +10,13 @@ from trio.testing import MockClock
 
 from tests.broker.helpers.transactions import COMMIT, end, send_half
 from tests.broker.support import User, messages, open_local
+from trimq.message.batch import BatchElement, encode_batch
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.offset import UpdateOffsetHeader
+from trimq.wire.headers.send import SendHeader
 
 pytestmark = pytest.mark.trio
 
@@ -112,7 +114,7 @@ async def test_unreadable_write_queues_are_refused(autojump_clock: MockClock) ->
     ("attributes", "named"),
     [
         ("+cleanup.policy=compact", "cleanup.policy=compact"),
-        ("+queue.type=BatchCQ", "queue.type=BatchCQ"),
+        ("+queue.type=RocksDBCQ", "queue.type=RocksDBCQ"),
         ("+reserve.time=soon", "reserve.time = 'soon'"),
         ("+message.type=ODD", "message.type=ODD"),
         ("+message.type=FIFO,+no.such=1", "no.such"),
@@ -135,6 +137,19 @@ async def test_attributes_that_match_the_actual_behaviour_are_kept(autojump_cloc
         assert (await put(user, 4, 4, attributes="-queue.type")).code == ResponseCode.SUCCESS
         shown = json.loads(bytes((await user.request(Code.GET_TOPIC_CONFIG, {"topic": "T"})).body))
         assert shown["attributes"] == {"cleanup.policy": "DELETE", "message.type": "FIFO"}
+
+
+@pytest.mark.parametrize("queue_type", ["SimpleCQ", "BatchCQ"])
+async def test_a_batch_is_consumed_as_its_messages_with_any_queue_type(autojump_clock: MockClock, queue_type) -> None:
+    async with open_local() as (_, user, _world):
+        assert (await put(user, 4, 4, attributes=f"+queue.type={queue_type}")).code == ResponseCode.SUCCESS
+        header = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, born_timestamp=1, batch=True)
+        batch = encode_batch([BatchElement(body, b"", 0) for body in (b"a", b"b")])
+        assert (await user.request(Code.SEND_BATCH_MESSAGE, header.to_short_ext(), batch)).code == ResponseCode.SUCCESS
+        pulled = messages(await user.pull("T", 0, 0))
+        assert [(each.queue_offset, each.body) for each in pulled] == [(0, b"a"), (1, b"b")]
+        shown = json.loads(bytes((await user.request(Code.GET_TOPIC_CONFIG, {"topic": "T"})).body))
+        assert shown["attributes"] == {"queue.type": queue_type}
 
 
 async def test_attributes_are_taken_away_in_lists_too(autojump_clock: MockClock) -> None:
