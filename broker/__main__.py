@@ -32,6 +32,7 @@ from broker.process import Broker, Env, Replica, StartError, check_configs, open
 from broker.processes import READY, STARTED, die_with_parent, report, run_processes
 from broker.replication.readiness import why_not_ready
 from broker.store.dispatch import COMPILED
+from broker.vip import needed_ports
 from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.systemd import Systemd
@@ -52,6 +53,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     parser.add_argument("--seed", help=argparse.SUPPRESS)
     parser.add_argument("--beside", type=json.loads, help=argparse.SUPPRESS)  # for `broker.processes`
+    parser.add_argument("--node-ports", type=json.loads, default=(), help=argparse.SUPPRESS)  # likewise
     return parser.parse_args(argv)
 
 
@@ -117,7 +119,7 @@ async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround
     """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
     configs = [one.config for one in loaded]
     systemd = Systemd()
-    plain = system_env(arguments.seed)
+    plain = replace(system_env(arguments.seed), node_ports=frozenset(arguments.node_ports))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
 
@@ -141,6 +143,7 @@ async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround
 def _process_arguments(arguments: argparse.Namespace, configs: Sequence[BrokerConfig]) -> dict[int, list[str]]:
     """Return each process's arguments. It reads only its own files, so the others cannot keep it from restarting."""
     given = {"log-level": arguments.log_level, "namesrv": arguments.namesrv, "seed": arguments.seed}
+    given["node-ports"] = json.dumps(sorted({port for config in configs for port in needed_ports(config)}))
     found: dict[int, list[str]] = {}
     for path, config in zip(arguments.files, configs, strict=True):
         if config.node_process not in found:

@@ -42,6 +42,7 @@ __all__ = [
     "DEFAULT_DELAY_LEVELS",
     "NO_EFFECT",
     "REFUSED",
+    "VIP_OFFSET",
     "BrokerConfig",
     "BrokerRole",
     "ConfigError",
@@ -54,6 +55,9 @@ __all__ = [
     "parse_settings",
     "peers_parser",
 ]
+
+VIP_OFFSET = -2
+"""The VIP port, relative to listenPort. It is fixed because clients derive the port from a route."""
 
 _POOL = "trimq has no thread pools"
 _LAYOUT = "the layout under storePathRootDir is fixed"
@@ -374,8 +378,8 @@ class BrokerConfig:
     """
     web_socket_origins: tuple[str, ...] = _key("webSocketAllowedOrigins", values.origins(), ())
     """The origins of web pages that may connect, in addition to the gateway's own."""
-    vip_channel: bool = _key("vipChannelEnable", values.boolean(), False)
-    """Also listen on listenPort - 2, where Java clients with the VIP channel enabled send everything but pulls."""
+    vip_channel: bool = _key("vipChannelEnable", values.boolean(), True)
+    """Also listen on listenPort - 2, unless another listener needs that port (`broker.vip`)."""
     register_period_s: float = _key("registerNameServerPeriod", values.integer(10_000, 60_000, unit="ms"), 30.0)
 
     # --- storage

@@ -24,6 +24,7 @@ from broker.env import Env
 from broker.log.requests import Refused
 from broker.store.fs import read_whole, write_whole
 from broker.supervisor import Broker, StartError, Supervisor
+from broker.vip import needed_ports
 from raft.node import RaftNode
 from trimq.errors import BadName
 from trimq.message import names
@@ -142,7 +143,11 @@ class DynamicGroups:
             added = await load_added(self._broker.replicas[0].parts.fs)
         except (OSError, ValueError, TypeError) as error:
             log.error("cannot load the replica groups added at run time", extra={"error": str(error)})
-            return
+            added = []
+        added = [each for each in added if each.peers]
+        for each in added:
+            await self._broker.vip_ports.reserve(needed_ports(self._at(each.port)))
+        self._broker.vip_ports.all_reserved.set()
         for replica in self._broker.replicas[1:]:
             with suppress(OSError, ValueError, TypeError):
                 if lost := ", ".join(each.group for each in await load_added(replica.parts.fs) if each.peers):
@@ -150,7 +155,7 @@ class DynamicGroups:
                         "replica groups added at run time stay closed until their broker is the first of its process",
                         extra={"groups": lost, "broker": replica.config.broker_name},
                     )
-        for each in [each for each in added if each.peers]:
+        for each in added:
             self._ports.add(each.port)
             try:
                 await self._open(each.reopened(self._base))
@@ -205,6 +210,7 @@ class DynamicGroups:
                 config = new.config(self._base)
             except ConfigError as error:
                 raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+            await self._broker.vip_ports.reserve(needed_ports(config))
             await save_added(fs, [*others, new])
             try:
                 address = await self._open(config)
@@ -256,7 +262,12 @@ class DynamicGroups:
         first = self._base.listen_port
         stride = PORT_STRIDE * (len(self._configured) + len(self._beside) if self._beside else 1)
         wanted = [first + stride * step for step in range(1, PORT_TRIES + 1)]
-        return [port for port in wanted if port not in self._ports and port < 65_500]
+        unused = [port for port in wanted if port not in self._ports and port < 65_500]
+        return [port for port in unused if self._broker.vip_ports.has_room_for(self._at(port))]
+
+    def _at(self, port: int) -> BrokerConfig:
+        """Return a configuration with the ports of an added group."""
+        return replace(self._base, listen_port=port)
 
     async def _open(self, config: BrokerConfig) -> str:
         """Start a supervised replica and return its client address. Raises `StartError`."""

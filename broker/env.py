@@ -6,7 +6,7 @@ import os
 import random
 import sys
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -14,10 +14,13 @@ from broker.object_stores import object_store
 from broker.store.fs import open_file_system
 from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.listening import Descriptors
+from trimq.remoting.spare_ports import offer_port
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.version import VERSION, full_version
 
 if TYPE_CHECKING:
+    import trio
+
     from broker.config import BrokerConfig
     from broker.store.fs import FileSystem
     from broker.store.tier import ObjectStore
@@ -45,6 +48,10 @@ class Env:
     """The maximum number of client connections. `open_broker` divides it among the configured replicas."""
     descriptors: Descriptors = field(default_factory=Descriptors)
     """Limits the connections of all replicas together, including those that are added at run time."""
+    node_ports: frozenset[int] = frozenset()
+    """The ports that the node's other processes need, whether or not they are running."""
+    offer_port: Callable[[str, int, trio.Event], AbstractAsyncContextManager[None]] = lambda *_: nullcontext()
+    """Lets other servers on the machine ask for a host's port, which sets the event (`trimq.remoting.spare_ports`)."""
     boot_id: str = ""
     """Changes when the machine reboots, after which unsynced writes may be lost. Empty if unknown."""
     memory_bytes: int = 4 << 30
@@ -71,6 +78,7 @@ def system_env(seed: str | None = None) -> Env:
         open_fs=open_file_system,
         seed=seed or f"{random.SystemRandom().getrandbits(128):032x}",
         descriptors=Descriptors(connection_limit(most=sys.maxsize)),
+        offer_port=offer_port,
         pid=os.getpid(),
         version=full_version(),
         boot_id=boot_id(),

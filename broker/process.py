@@ -21,6 +21,7 @@ from broker.dynamic_groups import DynamicGroups
 from broker.env import Env
 from broker.replica import Replica
 from broker.supervisor import Broker, StartError, Supervisor
+from broker.vip import VipPorts
 from raft.login import ClusterKey
 from raft.node import NodeConfig, RaftNode
 from trimq.remoting.tls import TlsNetwork
@@ -60,7 +61,7 @@ async def open_broker(
     check_configs(configs)
     connections_max = min(env.connections_max, env.descriptors.free)
     env = replace(env, connections_max=max(1, connections_max // len(configs)))
-    broker = Broker(len(configs))
+    broker = Broker(len(configs), VipPorts(configs, env))
     failure: StartError | None = None
     async with trio.open_nursery() as nursery:
         node_scope = trio.CancelScope(shield=True)

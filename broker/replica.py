@@ -5,12 +5,10 @@ a port conflict is detected before the store is opened, and a port chosen by the
 are served only once everything else is running. Shutdown goes in reverse: transfer leadership, unregister from the name
 servers, drain the connections, then stop the services, the replicator and finally the store.
 
-The same `RemotingServer` may serve two more ports (`Listeners`):
+The same `RemotingServer` may serve two more ports. If one is in use, the broker logs a warning and runs without it:
 
-- `listenPort` + 4 is the WebSocket gateway. If it is in use, the broker logs a warning and runs without it.
-- `listenPort` - 2 is the VIP channel, if enabled. RocketMQ uses a separate listener so that sends do not queue up after
-  pulls. In trimq nothing waits for pulls, so the port exists only for old clients that are configured to use it. If it
-  is in use, startup fails, because those clients would otherwise fail silently.
+- `listenPort` + 4 is the WebSocket gateway (`Listeners`).
+- `listenPort` - 2 is the VIP channel (`broker.vip`).
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from broker.admin.leftovers import Leftovers
 from broker.admin.replication import Hosting
 from broker.cluster.joining import Joining, looks_before_founding
 from broker.cluster.registration import Registration
-from broker.config import BrokerConfig
+from broker.config import VIP_OFFSET, BrokerConfig
 from broker.factories import make_admission, make_replicator, store_config, tier_config
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
@@ -40,6 +38,7 @@ from broker.replication.fence import fenced_from, store_fence
 from broker.replication.recovery import unused_recovery
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore, open_message_store
+from broker.vip import OwnRequests, VipPorts, warn_of_closed_port
 from broker.wiring import Wired, Wiring
 from trimq.grpc.calls import GrpcClients
 from trimq.prometheus import Family, gauge
@@ -60,14 +59,15 @@ if TYPE_CHECKING:
     from trimq.env import Network, Stream, StreamHandler, TaskStatus
     from trimq.remoting.server import RemotingServer
 
-__all__ = ["VIP_OFFSET", "Listeners", "Replica", "client_tls", "open_listeners", "open_replica"]
+__all__ = ["Listeners", "Replica", "client_tls", "open_replica"]
 
 
 log = logging.getLogger(__name__)
 
 DRAIN_S = 5.0
 """The timeout for transferring leadership in a graceful shutdown."""
-VIP_OFFSET = -2
+PORT_ATTEMPTS = 20
+"""How often the system is asked for a client port, until the VIP port below it is free too."""
 
 
 class _Front:
@@ -155,7 +155,7 @@ class Replica:
 
 @asynccontextmanager
 async def open_replica(
-    config: BrokerConfig, node: RaftNode, env: Env, hosting: Hosting | None = None
+    config: BrokerConfig, node: RaftNode, env: Env, vip_ports: VipPorts, hosting: Hosting | None = None
 ) -> AsyncIterator[Replica]:
     """Run one replica for the duration of the block. It is serving requests when the block is entered.
 
@@ -179,8 +179,8 @@ async def open_replica(
             front, limits=limits, tls=tls, grpc=grpc, screen=front.screen, descriptors=env.descriptors
         )
         gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened, env.descriptors)
-        port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))
-        opened = await open_listeners(listeners, gated, server, config, port)
+        port: int = await listeners.start(_serve_clients, server, front, gated, config, vip_ports)
+        opened = await _open_gateway(listeners, gated, server, config, port)
         address = _address(config, port)
         ha_address = f"{config.ha_ip or _host(config)}:{await _ha_port(config, port, env.network)}"
         trusted = client_tls(config)
@@ -243,6 +243,32 @@ async def open_replica(
                         await _leave(replica, registration, wired.leftovers, server)
                 nursery.cancel_scope.cancel()
         listeners.cancel_scope.cancel()
+
+
+async def _serve_clients(
+    server: RemotingServer,
+    front: _Front,
+    network: Network,
+    config: BrokerConfig,
+    vip_ports: VipPorts,
+    *,
+    task_status: trio.TaskStatus[int],
+) -> None:
+    """Listen on the client port and its VIP port until cancelled. Reports the client port. Raises `OSError`."""
+    vip_network = _GatedNetwork(network, vip_ports.all_reserved, server.descriptors)
+    handle_vip = partial(server.handle, service=OwnRequests(front, config.broker_name))
+    attempts = 1 if config.listen_port else PORT_ATTEMPTS
+    for attempt in range(1, attempts + 1):
+        async with trio.open_nursery() as nursery:
+            port: int = await nursery.start(server.serve, network, config.bind_address, config.listen_port)
+            if config.vip_channel:
+                obstacle = await nursery.start(vip_ports.serve, vip_network, handle_vip, config, port + VIP_OFFSET)
+                if obstacle and attempt < attempts:
+                    nursery.cancel_scope.cancel()
+                    continue
+                if obstacle:
+                    warn_of_closed_port(config, port + VIP_OFFSET, obstacle)
+            task_status.started(port)
 
 
 def client_tls(config: BrokerConfig) -> ServerTls | None:
@@ -317,7 +343,7 @@ async def _leave(replica: Replica, registration: Registration, leftovers: Leftov
 
 
 class Listeners:
-    """The state of the listeners other than the client port."""
+    """The state of the WebSocket gateway."""
 
     def __init__(self, web_socket_port: int, gateway: Gateway) -> None:
         self.web_socket_port = web_socket_port
@@ -336,10 +362,10 @@ class Listeners:
         ]
 
 
-async def open_listeners(
+async def _open_gateway(
     listeners: trio.Nursery, network: Network, server: RemotingServer, config: BrokerConfig, port: int
 ) -> Listeners:
-    """Start the WebSocket and VIP listeners next to the client `port`. Raises `OSError` if the VIP port is in use."""
+    """Start the WebSocket gateway next to the client `port`, if it is enabled."""
     gateway = Gateway(
         server.handle,
         allowed_origins=config.web_socket_origins,
@@ -358,17 +384,4 @@ async def open_listeners(
                 "cannot bind the WebSocket gateway's port, continuing without it (webSocketEnable=false disables it)",
                 extra={"port": port + PORT_OFFSET, "error": error.strerror or str(error)},
             )
-    if config.vip_channel:
-        vip_port = port + VIP_OFFSET
-        try:
-            await listeners.start(partial(network.serve, server.handle, config.bind_address, vip_port))
-        except OSError as error:
-            raise OSError(
-                0, f"cannot bind port {vip_port} (listenPort - 2) for vipChannelEnable: {error.strerror}"
-            ) from error
-    else:
-        log.info(
-            "the VIP channel is disabled; set vipChannelEnable=true for Java clients up to 4.5.0, which send to it",
-            extra={"port": port + VIP_OFFSET},
-        )
     return Listeners(web_socket_port, gateway)

@@ -18,6 +18,7 @@ from broker.metadata.ops import NewerVersion
 from broker.replica import Replica, open_replica
 from broker.replication.base import GroupFailed, ReopenPlanned
 from broker.store.errors import StoreError, StoreRefused
+from broker.vip import VipPorts
 from raft.node import RaftNode
 from trimq.errors import first_cause
 
@@ -40,7 +41,8 @@ class StartError(Exception):
 class Broker:
     """A running broker process."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, vip_ports: VipPorts) -> None:
+        self.vip_ports = vip_ports
         self.stop = trio.Event()
         self.stops: dict[str, trio.Event] = {}
         """An event that stops each replica, by store directory."""
@@ -121,7 +123,9 @@ class Supervisor:
         while not self._stop.is_set():
             failure: BaseException | None = None
             try:
-                async with open_replica(self._config, self._node, self._env, self._hosting) as replica:
+                async with open_replica(
+                    self._config, self._node, self._env, self._broker.vip_ports, self._hosting
+                ) as replica:
                     self._broker.entered(self._number, replica)
                     opened = trio.current_time()
                     self.settled.set()
@@ -191,8 +195,6 @@ def _os_error(error: OSError, config: BrokerConfig) -> str:
             if error.errno == errno.EADDRNOTAVAIL:
                 advice = ". Behind NAT, set bindAddress=0.0.0.0 and raftBindAddress=0.0.0.0"
         return f"cannot listen on {addresses}: {error.strerror}{advice}"
-    if error.errno == 0:  # raised by trimq, with a complete message
-        return str(error.strerror)
     if error.errno == errno.ENOSPC:
         return f"the disk that holds {config.store_dir} is full: free up space"
     return f"{config.store_dir}: {error.strerror or error}"

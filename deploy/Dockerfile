@@ -16,7 +16,7 @@ RUN --mount=type=bind,from=build,source=/wheels,target=/wheels \
     && install -d -o trimq /var/lib/trimq
 USER 10001
 VOLUME /var/lib/trimq
-# Broker: clients, WebSocket, health and metrics, replication. Name server: clients, WebSocket.
-EXPOSE 10911 10915 10919 40911 9876 9880
+# Broker: VIP channel, clients, WebSocket, health and metrics, replication. Name server: clients, WebSocket.
+EXPOSE 10909 10911 10915 10919 40911 9876 9880
 STOPSIGNAL SIGTERM
 CMD ["trimq", "--help"]

@@ -9,6 +9,7 @@ spec:
   selector: {app: trimq}
   ports:
     - {name: clients, port: 10911}
+    - {name: vip, port: 10909}
     - {name: replicas, port: 40911}
     - {name: health, port: 10919}
 ---
@@ -50,7 +51,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
           command: [trimq-broker, -c, /etc/trimq/$(POD_NAME).conf]
-          ports: [{containerPort: 10911}, {containerPort: 40911}, {containerPort: 10919}]
+          ports: [{containerPort: 10911}, {containerPort: 10909}, {containerPort: 40911}, {containerPort: 10919}]
           # A long recovery is not a failure, so restart only a process that does not respond at all.
           startupProbe:
             httpGet: {path: /livez, port: 10919}

@@ -9,15 +9,10 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.broker.helpers.entry_points import ENTRY_POINTS, ROOT, arguments_of, running
+from tests.broker.helpers.entry_points import ENTRY_POINTS, ROOT, arguments_of, listening_ports, running
 from trimq.platform import raise_open_files_limit
 
 OPEN_FILES = 400
-
-
-def listening_ports(process):
-    sockets = psutil.Process(process.pid).net_connections("tcp")
-    return [each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN]
 
 
 def wait_until_accepted(port):

@@ -60,33 +60,8 @@ async def test_the_gateway_can_be_switched_off(autojump_clock: object) -> None:
             await world.at("10.0.9.2").connect("10.0.0.1", 10915)
 
 
-async def test_the_vip_port_is_opened_when_configured(autojump_clock: object) -> None:
-    async with (
-        open_local(vip_channel=True) as (replica, user, world),
-        open_remoting_client(world.at("10.0.9.2")) as old,
-    ):
-        vip = User(old, replica.address.replace("10911", "10909"))
-        assert (await vip.send("T", b"x")).code == 0
-        assert [message.body for message in messages(await user.pull("T", 0, 0))] == [b"x"]
-
-
-async def test_a_vip_port_that_is_closed_is_named_at_the_start(
-    autojump_clock: object, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("INFO")
-    async with open_local():
-        pass
-    [line] = [record for record in caplog.records if "vipChannelEnable=true" in record.message]
-    assert line.__dict__["port"] == 10909
-
-
-async def test_a_vip_port_in_use_stops_the_start_and_a_gateway_port_does_not(autojump_clock: object) -> None:
+async def test_a_gateway_port_in_use_does_not_stop_the_start(autojump_clock: object) -> None:
     world = World()
-    neighbour = local_config(listen_port=10909, broker_name="b", store_dir="b", web_socket=False)
-    async with open_broker([neighbour], world.env()):
-        with pytest.raises(StartError, match=r"cannot bind port 10909 \(listenPort - 2\) for vipChannelEnable"):
-            async with open_broker([local_config(vip_channel=True)], world.env()):
-                pass
     neighbour = local_config(listen_port=10915, broker_name="b", store_dir="b", web_socket=False)
     async with open_broker([neighbour], world.env()), open_local(world) as (replica, _, _world):
         assert replica.listeners.web_socket_port == 0

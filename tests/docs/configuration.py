@@ -78,7 +78,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "namespaceIsolationEnable": "keep the topics and consumer groups of gRPC [namespaces](grpc.md#namespaces) apart. Use the same value on all brokers and name servers",
         "webSocketEnable": "serve the WebSocket gateway on `listenPort` + 4",
         "webSocketAllowedOrigins": "origins that may connect to the gateway, besides its own address",
-        "vipChannelEnable": "also listen on `listenPort` - 2, for Java clients that use the VIP channel",
+        "vipChannelEnable": "also listen on `listenPort` - 2, the [VIP channel](deployment.md#the-vip-channel)",
         "registerNameServerPeriod": "the interval between registrations with the name servers",
         "regionId": "returned to producers, which write it into traces",
     },

@@ -27,6 +27,7 @@ from trio_websocket import ConnectionClosed, wrap_server_stream
 from trimq.console.browser import Browser
 from trimq.console.logins import Logins
 from trimq.remoting.gateway import origin_allowed
+from trimq.remoting.spare_ports import open_listeners
 from trimq.version import full_version
 
 __all__ = ["serve_console"]
@@ -117,7 +118,7 @@ async def serve_console(
     `origins` lists additional origins that may connect, such as `https://console.example`. Raises `OSError` if the
     address cannot be bound.
     """
-    listeners = await trio.open_tcp_listeners(port, host=bind)
+    listeners = await open_listeners(bind, port)
     async with trio.open_nursery() as nursery:
         logins = Logins(namesrv, nursery)
         await logins.start()

@@ -608,8 +608,11 @@ class RemotingServer:
                 conn.close("server shutting down")
             await self._empty.wait()
 
-    async def handle(self, stream: Stream) -> None:
-        """Serve one connection until it closes. Client errors never propagate."""
+    async def handle(self, stream: Stream, service: Service | None = None) -> None:
+        """Serve one connection until it closes. Client errors never propagate.
+
+        If given, `service` gets the connection's frames in place of the server's own.
+        """
         if self._draining:
             await stream.aclose()
             return
@@ -627,7 +630,7 @@ class RemotingServer:
                 if len(self._unauthenticated) > self.limits.unauthenticated:
                     self._free_capacity()
                 try:
-                    await self._read(conn)
+                    await self._read(conn, service or self._service)
                 finally:
                     conn.close("server shutting down")
                 if conn._writing:
@@ -692,11 +695,11 @@ class RemotingServer:
         if self._unauthenticated.pop(conn.id, None) is not None:
             self._unauthenticated_bytes -= conn.unauthenticated_bytes
 
-    async def _read(self, conn: Connection) -> None:
+    async def _read(self, conn: Connection, service: Service) -> None:
         """Run the connection's reader, and turn any error into a close reason and a log message."""
         try:
             with conn._read_scope:
-                await conn._read(self._service)
+                await conn._read(service)
             conn.close("dismissed by the service")
         except BROKEN as error:
             conn.abort(f"connection lost: {error}")

@@ -33,6 +33,7 @@ import trio
 
 from trimq.env import Stream, StreamHandler, TaskStatus
 from trimq.platform import SOCKETS_ARE_FILES, raise_open_files_limit, write_parts
+from trimq.remoting.spare_ports import open_listeners
 
 __all__ = ["HOST_DEAD_S", "AnyioNetwork", "SystemClock", "TrioNetwork", "address_text", "connection_limit"]
 
@@ -277,7 +278,7 @@ class TrioNetwork(_SystemResolver):
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         with _naming(host):
-            listeners = await trio.open_tcp_listeners(port, host=host or None, backlog=LISTEN_BACKLOG)
+            listeners = await open_listeners(host or None, port, LISTEN_BACKLOG)
         if port == 0:
             # If the name has several addresses, each would get a different port. The caller needs a single one.
             for surplus in listeners[1:]:

@@ -132,20 +132,21 @@ class _GatedNetwork:
         async def handle(stream: Stream) -> None:
             await handler(_GatedStream(stream, gate, peers=peers))
 
+        serve = partial(self._network.serve, handle, LOOPBACK)
+        if port and not peers:
+            await serve(port, task_status=task_status)
+            return
         async with trio.open_nursery() as nursery:
-            serve = partial(self._network.serve, handle, LOOPBACK)
             if peers:
                 gate.peer_ports[gate.name] = await nursery.start(serve, 0)
                 task_status.started(port)
             else:
                 try:
-                    bound: int = await nursery.start(serve, port or gate.client_port)
+                    bound: int = await nursery.start(serve, gate.client_port)
                 except OSError as error:
-                    if port or error.errno != errno.EADDRINUSE:
+                    if error.errno != errno.EADDRINUSE:
                         raise
                     bound = await nursery.start(serve, 0)  # the port was taken while the node was down
-                if not port:
-                    gate.client_port = bound
                 task_status.started(bound)
 
 
@@ -203,6 +204,7 @@ class _Node:
         try:
             with self._scope:
                 async with open_broker([self._config], env) as self.broker:
+                    self.gate.client_port = self.broker.replicas[0].port
                     task_status.started()
                     await trio.sleep_forever()
         finally:

@@ -6,8 +6,8 @@ processes are detached and outlive their parent.
 
 **Ports** are derived from one base port, so that several clusters can share a machine. With base N, the name server
 uses N (N+4 for WebSocket), and node i has the peer port N+10+i. The replica of group j on node i uses
-N+100+20*(nodes*j+i), plus the usual offsets (HA +1, WebSocket +4, metrics +8). All ports are within N..N+1000, and are
-checked when the cluster is created.
+N+100+20*(nodes*j+i), plus the usual offsets (VIP -2, HA +1, WebSocket +4, metrics +8). All ports are within
+N..N+1000, and are checked when the cluster is created.
 
 **Signals** are sent only to the cluster's own processes. A recorded pid may have been reused, so each process is
 started with a token in its environment, and is signalled only if it has that token.
@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
 
-from broker.config import ConfigError, parse_settings
+from broker.config import VIP_OFFSET, ConfigError, parse_settings
 from trimq.platform import first_ephemeral_port, make_private_directory, open_private, runs_with
 from trimq.remoting.client import SCHEME
 from trimq.remoting.websocket import PORT_OFFSET
@@ -42,8 +42,8 @@ BLOCK_PORTS = 1000
 """Maximum size of a cluster's port range."""
 
 _STRIDE = 20
-_OFFSETS = (0, 1, PORT_OFFSET, 8)
-"""Offsets of a replica's client, HA, WebSocket and metrics ports from its client port."""
+_OFFSETS = (0, VIP_OFFSET, 1, PORT_OFFSET, 8)
+"""Offsets of a replica's client, VIP, HA, WebSocket and metrics ports from its client port."""
 
 _TOKEN = "TRIMQ_CLUSTER_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 

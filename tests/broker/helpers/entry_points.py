@@ -6,6 +6,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
+
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[3]
@@ -47,6 +49,11 @@ def arguments_of(entry_point, folder):
         "mq": ["-c", _IN_THREAD.format("BrokerThread")],
         "mq_cluster": ["-c", _IN_THREAD.format("ClusterThread")],
     }[entry_point]
+
+
+def listening_ports(process):
+    sockets = psutil.Process(process.pid).net_connections("tcp")
+    return [each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN]
 
 
 @contextmanager
