@@ -41,7 +41,7 @@ from trimq.remoting.listening import host_of
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE, REVOKED
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
 from trimq.wire.headers.base import Header
 from trimq.wire.paging import Page
 from trimq.wire.signature import check_name, check_secret
@@ -98,9 +98,12 @@ class AccountAdmin(Component):
             )
         secret = Secret(_valid(check_secret, user.password), self._clock.wall_ms())
         admin = _is_admin(user) or False
-        if self._find(name) is not None:
-            raise _bad(f"user {name} already exists")
         account = Account(name, (secret,), admin=admin, disabled=_is_disabled(user) or False)
+        known = self._find(name)
+        if known is not None:
+            if _goes_to_every_replica(request) and _same_login(known, account):
+                return await self._already_done(request)
+            raise _bad(f"user {name} already exists")
         await self.put(account, request, f"created {name}{' as an admin' if admin else ''}")
         return request.success()
 
@@ -351,8 +354,15 @@ class AccountAdmin(Component):
         return {account.name: (account, f"from {path}") for account in found.accounts}
 
     async def _delete(self, request: Request, name: str) -> bytes:
+        if self._find(name) is None and _goes_to_every_replica(request):
+            return await self._already_done(request)
         account = self.existing(name)
         await self._apply(account.name, None, request, f"deleted {account.name}")
+        return request.success()
+
+    async def _already_done(self, request: Request) -> bytes:
+        """Confirm a change that an earlier request has made, once that is committed."""
+        await self._admission.settle()
         return request.success()
 
     async def _apply(
@@ -425,6 +435,19 @@ class AccountAdmin(Component):
 
 def _bad(text: str) -> Refused:
     return Refused(ResponseCode.INVALID_PARAMETER, text)
+
+
+def _goes_to_every_replica(request: Request) -> bool:
+    """Return whether the leader gets this request once through each replica, so that a repeat is no mistake.
+
+    Each of Apache's brokers has its own accounts. So RocketMQ's tools send a change to all, and stop at an error.
+    """
+    return request.command.language != LanguageCode.PYTHON
+
+
+def _same_login(known: Account, new: Account) -> bool:
+    same_secrets = [each.text for each in known.secrets] == [each.text for each in new.secrets]
+    return same_secrets and (known.admin, known.disabled) == (new.admin, new.disabled)
 
 
 def _revoked(request: Request, default: Sequence[str] = ()) -> list[str]:

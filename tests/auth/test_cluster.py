@@ -12,11 +12,46 @@ from tests.auth.helpers.access import ADMIN, ORDERS, make, policy
 from tests.auth.helpers.cluster import FIRST
 from tests.broker.machines import open_cluster, until
 from tests.broker.support import open_user
+from trimq.wire.codes import LanguageCode, ResponseCode
 from trimq.wire.codes import RequestCode as Code
-from trimq.wire.codes import ResponseCode
+from trimq.wire.command import Command
 from trimq.wire.signature import Credentials
 
 pytestmark = pytest.mark.trio
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_rocketmqs_tools_can_send_each_change_to_every_replica(autojump_clock: MockClock, order: int) -> None:
+    async with open_cluster(first_account=ADMIN) as cluster:
+        leader = (await cluster.ready()).replica()
+        await until(lambda: all(node.replica().state.accounts.by_name for node in cluster.nodes))
+        async with open_user(cluster.world, leader.address, account=ADMIN) as admin:
+
+            async def to_each(code, ext, body=None, language=LanguageCode.JAVA):
+                encoded = json.dumps(body).encode() if body else b""
+                return [
+                    (
+                        await admin.client.invoke(address, Command(code=code, ext=ext, body=encoded, language=language))
+                    ).code
+                    for address in [node.replica().address for node in cluster.nodes][::order]
+                ]
+
+            done, refused = [0] * 3, [ResponseCode.INVALID_PARAMETER] * 3
+            name, subject, user = {"username": "shop"}, {"subject": "User:shop"}, {"password": "s3cret-of-shop"}
+            rights = {"policies": [{"entries": [{"resource": "Topic:t", "actions": ["Pub"], "decision": "Allow"}]}]}
+            assert await to_each(Code.AUTH_CREATE_USER, name, user) == done
+            assert await to_each(Code.AUTH_CREATE_USER, name, user, LanguageCode.PYTHON) == refused
+            for other in ({"password": "another-s3cret"}, {"userType": "Super"}, {"userStatus": "disable"}):
+                assert await to_each(Code.AUTH_CREATE_USER, name, user | other) == refused
+            assert await to_each(Code.AUTH_UPDATE_USER, name, {"password": "another-s3cret"}) == done
+            assert await to_each(Code.AUTH_CREATE_ACL, subject, rights) == done
+            assert await to_each(Code.AUTH_DELETE_ACL, subject | {"resource": "Topic:t"}) == done
+            assert await to_each(Code.AUTH_DELETE_USER, name) == done
+            assert await to_each(Code.AUTH_DELETE_USER, name, language=LanguageCode.PYTHON) == refused
+            plain = {"accessKey": "plain-shop"}
+            assert await to_each(Code.UPDATE_AND_CREATE_ACL_CONFIG, plain | {"secretKey": "s3cret-of-shop"}) == done
+            assert await to_each(Code.DELETE_ACL_CONFIG, plain) == done
+        assert list(leader.state.accounts.by_name) == [ADMIN.user]
 
 
 async def test_every_replica_enforces_access_control_also_after_a_failover(autojump_clock: MockClock) -> None:

@@ -31,7 +31,9 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1260)]
 SHOP = {"user": "shopshop", "secret": "s3cret-of-shop"}
 COMMANDS5 = (
     ("createUser -b {b} -u shopshop -p s3cret-of-shop -t Normal", r"create user to \S+ success"),
-    ("createUser -b {b} -u shopshop -p s3cret-of-shop", r"exists"),
+    ("createUser -b {b} -u shopshop -p another-s3cret", r"exists"),
+    ("createUser -c DefaultCluster -u everywhere -p s3cret-of-all", r"(?s)(create user to \S+ success.*){9}"),
+    ("deleteUser -c DefaultCluster -u everywhere", r"(?s)(delete user to \S+ success.*){9}"),
     ("updateUser -b {b} -u shopshop -s disable", r"update user to \S+ success"),
     ("getUser -b {b} -u shopshop", r"shopshop\s+null\s+Normal\s+disable"),
     ("updateUser -b {b} -u shopshop -s enable", r"update user to \S+ success"),
