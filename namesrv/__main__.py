@@ -24,6 +24,7 @@ from namesrv.process import open_name_server
 from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.remoting.tls import CertificateError
+from trimq.systemd import Systemd
 from trimq.version import full_version
 
 log = logging.getLogger("namesrv")
@@ -49,9 +50,11 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 async def _run(config: NamesrvConfig, kv: KVFile) -> None:
     """Serve until a signal arrives. The handlers are installed first, so an early signal is not lost."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with open_name_server(config, kv, sharing=None):
+        async with open_name_server(config, kv, sharing=None), trio.open_nursery() as nursery:
+            nursery.start_soon(Systemd().keep_alive)
             number = await anext(signals)
             log.info("name server is stopping", extra={"signal": signal.Signals(number).name})
+            nursery.cancel_scope.cancel()
 
 
 def explain(error: BaseException, config: NamesrvConfig) -> str:
