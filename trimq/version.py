@@ -11,7 +11,7 @@ from pathlib import Path
 
 __all__ = ["VERSION", "commit", "full_version"]
 
-VERSION = "0.4.0"
+VERSION = "0.5.0"
 
 _PACKAGE = Path(__file__).resolve().parent
 _DIGITS = 8

@@ -11,4 +11,4 @@ configMapGenerator:
     files: [trimq-0.conf, trimq-1.conf, trimq-2.conf]
 images:
   - name: trimq
-    newTag: 0.4.0
+    newTag: 0.5.0
