@@ -27,7 +27,7 @@ async def give_up_damage(
 ) -> str:
     """Repair the log, reopen the replica, and return a description of what is lost. Raises `TrustRefused`."""
     try:
-        remedy = await remedy_for(store, damage)
+        remedy = await remedy_for(store, damage, replicator.founding_entry())
         lost = await _describe(store, state, remedy)
         if (remedy.blanked or remedy.cut_after) and not accept_loss:
             raise TrustRefused(f"{lost}. To accept the loss, pass --accept-loss")
@@ -52,7 +52,7 @@ async def _describe(store: MessageStore, state: GroupState, remedy: Remedy) -> s
             "The intact messages after it are saved in the store's diverged/ directory: send them with trimq broker "
             "diverged resend"
         )
-    return "; and ".join(losses) or f"none, because only single bits had flipped ({len(remedy.replacements)} corrected)"
+    return "; and ".join(losses) or "none: the damaged entries are restored as they were"
 
 
 async def _messages_in(store: MessageStore, state: GroupState, ranges: Sequence[range]) -> str:

@@ -25,7 +25,7 @@ import logging
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
@@ -53,8 +53,9 @@ from broker.replication.membership import FORMING_TERM, GroupDetail
 from broker.replication.promotion import Promotion, StrategyChanges, promote
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import LogRepair
-from broker.replication.storage import ReplicatedStore, open_raft_storage
+from broker.replication.storage import RaftStorage, ReplicatedStore, open_raft_storage
 from broker.store.commit_mark import open_commit_mark
+from broker.store.entry import Entry
 from broker.store.errors import StoreError, StoreRefused
 from broker.store.fs import FileSystem
 from broker.store.recovery import Damage
@@ -561,6 +562,9 @@ class RaftReplicator:
         """The damage of a log that no other replica has."""
         fault = self._store.log.fault
         return fault.damage if fault is not None and self._check_alive().members.alone else None
+
+    def founding_entry(self) -> Entry | None:
+        return cast(RaftStorage, self._check_alive().storage).founding_entry()
 
     async def give_up_tail(self, position: int) -> None:
         """Before the log is cut, save its messages, and note that consumers may have read further. Raises OSError."""

@@ -38,7 +38,7 @@ from broker.replication.membership import (
     seal_chain,
 )
 from broker.store.commit_log import CommitLog
-from broker.store.entry import Entry, EntryKind, StoredEntryId, parse_entries
+from broker.store.entry import START, Entry, EntryKind, StoredEntryId, parse_entries, seal_entry
 from broker.store.errors import EntryDamaged, LogMismatch, LogUnusable, StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from raft.codec import CodecError
@@ -211,18 +211,32 @@ class RaftStorage:
         if not self._log.formed:
             return
         try:
-            self._notes = [note for note in _parse_notes(await read_whole(self._fs, MEMBERS_PATH)) if self._holds(note)]
+            notes = _parse_notes(await read_whole(self._fs, MEMBERS_PATH))
+            self._notes = [note for note in notes if await self._holds(note)]
         except (FileNotFoundError, ValueError):
             self._notes = []
         if not self._notes:
             await self._search()
 
-    def _holds(self, note: _Note) -> bool:
-        """Return whether the log has the note's entry. One before its start, or after damage, is trusted."""
+    async def _holds(self, note: _Note) -> bool:
+        """Return whether the log has the note's entry. One before its start, after damage or given up is trusted."""
         if note.index < self._log.first_index or (self.damage is not None and note.index > self._log.last.index):
             return True
         found = self._log.entry_id(note.index)
-        return found is not None and (found.term, found.crc) == (note.term, note.crc)
+        if found is None:
+            return False
+        return (found.term, found.crc) == (note.term, note.crc) or (await self._log.load(note.index)).is_blank
+
+    def founding_entry(self) -> Entry | None:
+        """Return entry 1 as its note has it."""
+        for note in self._notes:
+            if note.index == 1:
+                kind, lineage = EntryKind.MEMBERSHIP, self._log.lineage
+                entry = seal_entry(
+                    kind=kind, prev=START, term=note.term, lineage=lineage, commit_hint=0, control=note.payload
+                )
+                return entry if entry.crc == note.crc else None
+        return None
 
     async def _search(self) -> None:
         index = self._log.first_index

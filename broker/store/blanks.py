@@ -27,8 +27,9 @@ def corrected(data: bytes, prev: StoredEntryId) -> Entry | None:
         flipped = flipped_byte(data[HEADER_BYTES:], header.body_crc)
         if flipped is not None:
             flipped += HEADER_BYTES
-    for bit in range(8) if flipped is not None and flipped < len(data) else ():
-        assert flipped is not None
+    if flipped is None or flipped >= len(data):
+        return None
+    for bit in range(8):
         changed = bytearray(data)
         changed[flipped] ^= 1 << bit
         with suppress(EntryDamaged):

@@ -300,6 +300,13 @@ class CommitLog(CommitLogReader):
     async def sync(self) -> None:
         """Make everything appended so far durable. Used by strategies that acknowledge before the flush."""
         self._check_no_fault()
+        await self._sync()
+
+    async def sync_despite_damage(self) -> None:
+        """Like `sync`, before the damage is given up. Damage to older entries does not keep the disk from syncing."""
+        await self._sync()
+
+    async def _sync(self) -> None:
         target, generation = self.last, self.generation
         if self.durable == target:
             return

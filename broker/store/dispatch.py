@@ -206,7 +206,7 @@ class EntryDispatcher:
     def _feed_now(self, limit: int) -> bool:
         """Feed up to `limit` without yielding. Return False if the task must take over."""
         entries = self._log.cached(self.index + 1, SLICE_BYTES)
-        if entries is None or entries[-1].index < limit:
+        if entries is None or entries[-1].index < limit or any(entry.is_blank for entry in entries):
             return False
         self._idle = False  # an entry's listeners may reenter `allow`
         try:
@@ -270,6 +270,8 @@ class EntryDispatcher:
             for entry in entries:
                 if entry.index > limit:
                     break
+                if entry.is_blank:
+                    self._refuse_blank(entry)
                 self.feed(entry)
                 fed += len(entry.data)
                 if fed > SLICE_BYTES:
@@ -277,6 +279,13 @@ class EntryDispatcher:
                     self._notify()
                     await trio.lowlevel.checkpoint()
         self._notify()
+
+    def _refuse_blank(self, entry: Entry) -> None:
+        """Only a later snapshot has the effects of the entries that were given up, so a peer must supply one."""
+        reason = f"entry {entry.index} was given up, and this replica has no snapshot after it"
+        if self._log.fault is None:
+            self._log.declare_lost(reason)
+        raise EntryDamaged(reason, position=entry.position, index=entry.index)
 
     def _notify(self) -> None:
         if self._moved is not None:

@@ -184,6 +184,11 @@ class Entry(Struct, gc=False, eq=False):
         return StoredEntryId(self.index, self.term, self.crc, self.end)
 
     @property
+    def is_blank(self) -> bool:
+        """Whether it stands for entries that were given up (`blanks.py`). Other no-ops have no body."""
+        return self.kind == EntryKind.NOOP and self.body_length > 0
+
+    @property
     def records_length(self) -> int:
         """The size of the records, which come first in the body. Raises `EntryDamaged` if they overrun it."""
         known = self._records_length

@@ -45,12 +45,16 @@ class Remedy:
             await store.log.cut_damage(self.cut_after)
 
 
-async def remedy_for(store: MessageStore, damage: Damage) -> Remedy:
-    """Return the remedy for all damage in the file in which some was found. Raises `LogUnusable` or `OSError`."""
+async def remedy_for(store: MessageStore, damage: Damage, first: Entry | None) -> Remedy:
+    """Return the remedy for all damage in the file in which some was found. Raises `LogUnusable` or `OSError`.
+
+    `first` is a copy of entry 1, which founds the replica group and must never be a blank.
+    """
     log = store.log
     if damage.needs_install:
         raise LogUnusable(f"a whole file of the log is missing or unusable ({damage.detail}): restore a backup")
     if store.dispatched >= damage.first_index:
+        await log.sync_despite_damage()
         await store.snapshot()
     remedy = Remedy(await _newest_snapshot(store))
     base = damage.position - damage.position % log.segment_bytes
@@ -61,6 +65,11 @@ async def remedy_for(store: MessageStore, damage: Damage) -> Remedy:
         found = await intact_entries(store.fs, log.lineage, prev.end, skips_bad_pages=True)
         if adjacent := adjacent_entries(found, prev.end):
             prev = adjacent[-1].id
+        elif prev == START:
+            if first is None:
+                raise LogUnusable("the log's first entry and its copy are both damaged: restore a backup")
+            remedy.replacements.append([first])
+            prev = first.id
         elif found or prev.index < last_index:
             prev = await _mend(store, remedy, prev, found[0] if found else None)
         else:
@@ -73,12 +82,12 @@ async def _mend(store: MessageStore, remedy: Remedy, prev: StoredEntryId, follow
     if (entry := corrected(await _bytes_at(store, prev.end), prev)) is not None:
         remedy.replacements.append([entry])
         return entry.id
-    last = remedy.snapshot
-    if following is not None and following.index - 1 != last.index:
-        last = StoredEntryId(following.index - 1, following.term, following.prev_crc, following.position)
-    if not prev.index < last.index <= remedy.snapshot.index:
+    if prev.index >= remedy.snapshot.index:
         remedy.cut_after = prev
         return prev
+    last = remedy.snapshot  # if the damage goes on after it, the next step cuts the log there
+    if following is not None and following.index <= last.index:
+        last = StoredEntryId(following.index - 1, following.term, following.prev_crc, following.position)
     is_in_one_file = prev.end // store.log.segment_bytes == (last.end - 1) // store.log.segment_bytes
     if not is_in_one_file or not (entries := blanks(prev, last, store.log.lineage)):
         raise LogUnusable(f"entries {prev.index + 1} to {last.index} cannot be replaced: restore a backup")

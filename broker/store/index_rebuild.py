@@ -107,7 +107,7 @@ async def scan_range(
                 break
             if entry.kind == EntryKind.MESSAGES:
                 _scan_records(entry.records, found, topic_id, gaps)
-            elif entry.kind == EntryKind.NOOP and entry.body_length:
+            elif entry.is_blank:
                 gaps.blank_at = entry.end - 1
             found.last = entry.index
             await trio.lowlevel.checkpoint()

@@ -320,11 +320,22 @@ class MessageStore:
             words = await self.queues.units(key, offset, 1)
             if not words:
                 return 0
-            return self._age_basis(await self.log.read_record(words[0]), now_ms)
+            try:
+                return self._age_basis(await self.log.read_record(words[0]), now_ms)
+            except GivenUp:  # likewise, so that times ascend with offsets
+                return await self._time_of_next(key, offset, now_ms)
         except (LookupError, StoreError, OSError) as error:
             if sure and isinstance(error, TierError):
                 raise
             return 0
+
+    async def _time_of_next(self, key: int, offset: int, now_ms: int | None) -> int:
+        while offset < self.queues.next_offset(key):
+            found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
+            if found.parts:
+                return self._age_basis(found.parts[0], now_ms)
+            offset = max(found.next_offset, offset + 1)
+        return self.clock.wall_ms()
 
     def _age_basis(self, record: Buffer, now_ms: int | None) -> int:
         """Like `age_basis`. If the producer's clock was ahead too, use the time at which the record was seen here."""

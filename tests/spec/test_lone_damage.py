@@ -8,15 +8,17 @@ from datetime import timedelta
 import pytest
 import trio
 
+from broker.config import Strategy
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.timer import TIMER_TOPIC
 from broker.store.scrub import scrub_once
 from broker.store.segment import HEADER_BLOCK_BYTES, segment_path
-from tests.client.helpers.jobs import ONE
+from tests.client.helpers.jobs import ADMIN, ONE
 from tests.support.bugs import run_simulation
 from tests.support.seeds import tiered
 from trimq import Message, Outcome, Start
 from trimq.errors import BrokerError
+from trimq.sim.cluster import SimNode
 
 GROUP, SEGMENT_BYTES, COUNT = "broker-a", 64 << 10, 120
 
@@ -126,3 +128,91 @@ async def scenario(sim, when, size, caplog):
 def test_a_lone_broker_goes_on_after_damage(when, size, seed, caplog):
     settings = replace(ONE, segment_bytes=SEGMENT_BYTES)
     run_simulation(lambda sim: scenario(sim, when, size, caplog), seed=seed, settings=settings, limit_s=2000)
+
+
+def lone(settings=ONE):
+    """Turn `scenario(sim, mq, messages, damage)` into a test. `damage` corrupts a position, and gives that up."""
+
+    def decorate(steps):
+        async def main(sim):
+            node = sim.nodes[0]
+
+            async def damage(*positions):
+                for at in (position + step for position in positions for step in range(8)):
+                    node.disks[GROUP].flip(segment_path(0), HEADER_BLOCK_BYTES + at, 255)
+                await scrub_once(sim.replica(node, GROUP).parts.store.log, waits=False)
+                lost = await mq.admin.trust_log(GROUP, node.name, address=f"{node.ip}:10911", accept_loss=True)
+                await trio.sleep(5)
+                return lost
+
+            async with sim.client() as mq:
+                await mq.admin.create_topic("orders", queues=1)
+                await trio.sleep(1)
+                messages = []
+                for number in range(20):
+                    receipt = await mq.send("orders", f"{number:0500}")
+                    messages.append(await mq.admin.message_at(receipt.queue, receipt.offset))
+                await steps(sim, mq, messages, damage)
+
+        def test():
+            run_simulation(main, seed=1, settings=replace(settings, segment_bytes=SEGMENT_BYTES))
+
+        return test
+
+    return decorate
+
+
+ALL_BUT_10 = [*range(10), *range(11, 20)]
+
+
+@lone(replace(ONE, broker={**ADMIN, "strategy": Strategy.LOCAL, "dleger": False, "peers": (), "preferred_leader": ""}))
+async def test_a_start_by_time_skips_nothing_else_also_if_the_log_was_not_flushed(sim, mq, messages, damage):
+    assert "offsets 10 to 10" in await damage(messages[10].position + 200)
+    start = messages[0].stored_at - timedelta(milliseconds=1)
+    assert sorted(await received(mq.subscribe("orders", group="g", start=start), 5)) == ALL_BUT_10
+
+
+@lone()
+async def test_the_entry_that_founds_the_group_is_restored(sim, mq, messages, damage):
+    assert (await damage(100)).startswith("none")
+    await mq.send("orders", "20")
+    assert sorted(await received(mq.pop("orders", group="g", start=Start.FIRST), 5)) == list(range(21))
+
+
+@lone()
+async def test_damage_across_the_snapshot_loses_nothing_before_it(sim, mq, messages, damage):
+    await damage(messages[10].position + 200)
+    later = [await mq.send("orders", f"{number:0500}") for number in (20, 21)]
+    position = (await mq.admin.message_at(later[0].queue, later[0].offset)).position
+    node = sim.nodes[0]
+    await trio.sleep(2)
+    await node.kill()
+    for at in range(messages[19].position + 200, position + 200):
+        node.disks[GROUP].flip(segment_path(0), HEADER_BLOCK_BYTES + at, 255)
+    await node.start()
+    await trio.sleep(3)
+    assert "the log is cut" in await damage()
+    assert sorted(await received(mq.pop("orders", group="g", start=Start.FIRST), 5)) == ALL_BUT_10[:-1]
+
+
+@lone()
+async def test_replicas_that_are_added_later_get_the_state_that_the_log_lacks(sim, mq, messages, damage):
+    store = sim.replica(sim.nodes[0], GROUP).parts.store
+    created_at = store.log.last.end
+    await mq.admin.create_topic("other", queues=1)
+    await mq.send("other", "1")
+    await damage(messages[10].position + 200, created_at + 66)
+    sim.settings = replace(sim.settings, nodes=3)
+    await sim.nodes[0].stop()
+    await sim.nodes[0].start()
+    for number in (1, 2):
+        sim.nodes.append(node := SimNode(sim, number))
+        await node.start()
+        await trio.sleep(5)
+        await mq.admin.add_replica(GROUP, f"{node.ip}:10911")
+        await trio.sleep(30)
+        await mq.admin.promote_learner(GROUP, node.name)
+    await sim.nodes[0].kill()
+    await trio.sleep(15)
+    assert sorted(await received(mq.pop("orders", group="g", start=Start.FIRST), 5)) == ALL_BUT_10
+    assert await received(mq.pop("other", group="h", start=Start.FIRST), 5) == [1]
