@@ -93,7 +93,7 @@ async def test_a_send_that_is_not_awaited_fails_its_handler(cluster, mq):
         elif how == "send":
             app.mq.send("out", how)
         elif how == "returned":
-            return [app.mq.send("out", how)]
+            return {"receipt": app.mq.send("out", how)}
         else:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(app.mq.send, "out", how)

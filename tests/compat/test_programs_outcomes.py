@@ -139,3 +139,17 @@ async def test_the_rest_of_a_batch_that_is_never_finished_uses_no_attempt(sim, c
             await check()
     if client_closes:
         await check()
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_an_acknowledgement_that_came_too_late_allows_no_dead_letter(sim):
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        async with mq.pop("jobs", group="g", start=Start.FIRST, invisible=2) as jobs:
+            late = await anext(jobs)
+            await trio.sleep(20)
+            current = await anext(jobs)
+            assert not await late.ack()
+            await late.dead_letter()
+            assert await current.ack()
+        assert await letters(mq) == []

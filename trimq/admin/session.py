@@ -216,7 +216,11 @@ class Session:
         """If a replica has refused a change because of this host, repeat it at the others. One may be on this host."""
         if ANY_REPLICA not in response.ext or not self.namesrvs:
             return response
-        for name, group in (await self.cluster()).brokerAddrTable.items():
+        try:
+            groups = (await self.cluster()).brokerAddrTable
+        except NoRoute:
+            return response
+        for name, group in groups.items():
             if target == name or target in group.brokerAddrs.values():
                 for address in sorted(group.brokerAddrs.values()):
                     with suppress(ConnectFailed):

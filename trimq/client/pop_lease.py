@@ -529,6 +529,7 @@ class PopLease(Lease):
             return self.done
         try:
             if not await self._ack():
+                self._is_acknowledged = False
                 self._warn_late(message)
         except anyio.get_cancelled_exc_class():
             if self.done:  # otherwise an ordered queue would stand still until the rest of its batch times out

@@ -27,6 +27,7 @@ from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.requests import filter_kind
 from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import EventLoop, open_background
+from trimq.client.unreached import Unreached
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
 from trimq.logs import library_log
@@ -401,6 +402,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             "Limits.process_s does not apply to an ordered or broadcast consumer: pass process_s itself",
             extra={"group": options.group},
         )
+    await instance.feature(Unreached).hand_back(options.group)
     async with open_background() as tasks:
         consumer = PushConsumer(instance, options, tasks)
         assignment = consumer._assignment

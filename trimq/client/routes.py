@@ -352,7 +352,7 @@ class NameServers:
     async def request(self, command: Command) -> Command:
         """Try each name server in turn, and return the first response. Raises `NoRoute` if none responds."""
         self._loop.require_current()
-        if self.listed.is_unresolved:
+        if self.listed.is_unresolved and self._remoting.is_named(self.addresses[self._current]):
             await self.resolve()
         failures: dict[str, str] = {}
         while untried := [addr for addr in self._from_current() if addr not in failures]:

@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeAlias, TypeVar
 
 from trimq.client.callbacks import as_async, is_async
 from trimq.client.model import Received, raise_if_outcome
+from trimq.logs import library_log
 
 __all__ = ["Calls", "as_handler", "call_checked", "is_in_handler", "noted", "noting", "recording", "require_awaited"]
+
+log = library_log(__name__)
 
 Calls: TypeAlias = list[Coroutine[Any, Any, object]]
 
@@ -73,18 +76,32 @@ def recording(function: Callable[..., Any], calls: Calls) -> Callable[..., Any]:
 def require_awaited(calls: Calls, result: object, mistake: str) -> None:
     """Raise `TypeError(mistake)` if a handler has dropped or returned one of these coroutines unstarted."""
     references = list(map(sys.getrefcount, calls))
-    returned = result if isinstance(result, list | tuple) else [result]
-    forgotten = [
-        call
-        for call, count in zip(calls, references, strict=True)
-        if inspect.getcoroutinestate(call) == inspect.CORO_CREATED
-        and (count == _ONLY_LISTED or any(call is each for each in returned))
-    ]
+    counted = zip(calls, references, strict=True)
+    unstarted = {call: count for call, count in counted if inspect.getcoroutinestate(call) == inspect.CORO_CREATED}
     calls.clear()
+    if not unstarted:
+        return
+    returned = set(map(id, _parts_of(result)))
+    forgotten = [call for call, count in unstarted.items() if count == _ONLY_LISTED or id(call) in returned]
+    if not forgotten:
+        _warn_once(getattr(next(iter(unstarted)), "__qualname__", ""))
+        return
     for call in forgotten:
         call.close()
-    if forgotten:
-        raise TypeError(mistake)
+    raise TypeError(mistake)
+
+
+def _parts_of(result: object) -> Iterable[object]:
+    if isinstance(result, dict):
+        return result.values()
+    return result if isinstance(result, list | tuple | set) else [result]
+
+
+@cache
+def _warn_once(name: str) -> None:
+    log.warning(
+        "a handler has ended before its call was awaited: unless that follows, it is lost", extra={"call": name}
+    )
 
 
 def _recorded(method: Callable[..., Any]) -> Any:  # Any: it overrides a method of any signature

@@ -45,7 +45,12 @@ class ServerList:
         """Resolve the names, unless that was done a moment ago. One that does not resolve keeps its addresses."""
         if anyio.current_time() < self._resolved_at + RESOLVE_S:
             return
-        for given in filter(self._client.is_named, self.given):
-            if found := await self._client.each_address(given):
-                self._resolved[given] = found
+        if self.has_names:
+            async with anyio.create_task_group() as tasks:
+                for given in filter(self._client.is_named, self.given):
+                    tasks.start_soon(self._resolve, given)
         self._resolved_at = anyio.current_time()
+
+    async def _resolve(self, given: str) -> None:
+        if found := await self._client.each_address(given):
+            self._resolved[given] = found
