@@ -6,6 +6,7 @@ import inspect
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Generic, TypeVar
 
 import msgspec
 import pydantic
@@ -129,3 +130,71 @@ def test_a_union_with_a_model_changes_no_value():
         for other in bytes, list[bytes], Plain, Struct:
             with pytest.raises(BadRequest, match="beside pydantic's types"):
                 make(Line | other)
+
+
+T = TypeVar("T")
+
+
+@pydantic.dataclasses.dataclass
+class Aliased:
+    order_id: int = pydantic.Field(default=0, alias="orderId")
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "forbid"})
+class Strict:
+    line_id: int = pydantic.Field(default=0, alias="lineId")
+
+
+class Renamed(pydantic.BaseModel):
+    order_id: int = pydantic.Field(default=0, serialization_alias="orderId")
+
+
+class Outer(pydantic.BaseModel):
+    inner: Aliased
+
+
+@pydantic.dataclasses.dataclass
+class Nested:
+    all_lines: list[Strict] = pydantic.Field(alias="allLines")
+    outer: Outer | None = None
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T] | None
+    first: Box[T]
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (Aliased(orderId=7), Aliased),
+        (Strict(lineId=7), Strict),
+        (Nested(allLines=[Strict(lineId=7)], outer=Outer(inner=Aliased(orderId=8))), Nested),
+        (Strict(lineId=7), Renamed | Strict),
+        ([Aliased(orderId=7)], list[Aliased] | Renamed),
+        ([Strict(lineId=7)], list[Strict]),
+        (Box(Strict(lineId=7)), Box[Strict]),
+        (Box(Renamed(order_id=7)), Box[Renamed]),
+        (Page([Renamed(order_id=7)], Box(Renamed(order_id=8))), Page[Renamed]),
+    ],
+)
+def test_a_field_with_an_alias_keeps_its_value(value: object, kind: type) -> None:
+    assert Message.of("t", value).json(kind) == value
+
+
+def test_a_pydantic_dataclass_is_written_by_name_and_also_read_by_alias() -> None:
+    assert Message.of("t", Aliased(orderId=7)).body == b'{"order_id":7}'
+    assert Message.of("t", {"orderId": 7, "order_id": 8}).json(Aliased).order_id == 7
+    assert Codec(list[Aliased]).decode(b'[{"order_id":7}]') == [Aliased(orderId=7)]
+
+
+@pytest.mark.parametrize(("body", "kind"), [({"orderId": "x"}, Renamed), ({"order_id": "x"}, Aliased)])
+def test_an_invalid_value_under_another_key_does_not_become_the_default(body: object, kind: type) -> None:
+    with pytest.raises(trimq.InvalidBody):
+        Message.of("t", body).json(kind)

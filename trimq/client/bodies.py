@@ -9,7 +9,7 @@ from typing import Any, Final, NewType
 
 import msgspec
 
-from trimq.client.aliases import exchanges_keys, has_write_only_keys, with_readable_keys
+from trimq.client.aliases import exchanges_keys, has_write_only_keys, validates_raw_input, with_readable_keys
 from trimq.client.pydantic_types import has_nested_models, pydantic_decoder
 from trimq.errors import BadRequest
 
@@ -90,36 +90,38 @@ def explain(error: BaseException) -> str:
 @lru_cache(maxsize=512)
 def decoder(kind: Any) -> Callable[[bytes], Any]:
     """Return a function that decodes JSON and validates it as `kind`, raising `ValueError` on a mismatch."""
-    return with_aliases(kind, _validator(kind))
-
-
-def with_aliases(kind: Any, validate: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Make a decoder read the keys that the models in `kind` write under other names."""
-    if not has_write_only_keys(kind):
-        return validate
-
-    def decode(body: bytes) -> Any:
-        try:
-            return validate(with_readable_keys(kind, body))
-        except Exception:
-            with suppress(Exception):  # a validator of the model may translate the keys itself
-                return validate(body)
-            raise
-
-    return decode
-
-
-def _validator(kind: Any) -> Callable[[bytes], Any]:
     if hasattr(kind, "model_validate_json"):
-        return kind.model_validate_json  # type: ignore[no-any-return]
+        return with_aliases(kind, kind.model_validate_json, by_name=False)
     if hasattr(kind, "__pydantic_validator__"):  # a pydantic dataclass
-        return kind.__pydantic_validator__.validate_json  # type: ignore[no-any-return]
+        return with_aliases(kind, kind.__pydantic_validator__.validate_json, by_name=True)
     try:
-        return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
+        validate = msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
     except TypeError:
         if not has_nested_models(kind):
             raise
-    return pydantic_decoder(kind)
+        return with_aliases(kind, pydantic_decoder(kind), by_name=True)
+    return with_aliases(kind, validate, by_name=False)
+
+
+def with_aliases(kind: Any, validate: Callable[[bytes], Any], *, by_name: bool) -> Callable[[bytes], Any]:
+    """Make a decoder read the keys that the models in `kind` write under other names.
+
+    `by_name` is for a decoder of pydantic's that gets dataclasses which msgspec has written.
+    """
+    if not has_write_only_keys(kind, by_name=by_name):
+        return validate
+    may_translate_keys = validates_raw_input(kind)
+
+    def decode(body: bytes) -> Any:
+        try:
+            return validate(with_readable_keys(kind, body, by_name=by_name))
+        except Exception:
+            if may_translate_keys:  # otherwise it would ignore the invalid value, and use the field's default
+                with suppress(Exception):
+                    return validate(body)
+            raise
+
+    return decode
 
 
 def check_decodable(kind: Any) -> None:

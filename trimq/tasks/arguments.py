@@ -193,7 +193,7 @@ class Codec:
         self._constrain: Callable[[object], Any] = lambda value: value
         self._kind = kind
         if has_nested_models(kind):
-            self._decode = with_aliases(kind, pydantic_decoder(kind))
+            self._decode = with_aliases(kind, pydantic_decoder(kind), by_name=True)
             return
         check_decodable(kind)
         self._decode = decoder(kind)
