@@ -135,11 +135,17 @@ def test_an_async_task_under_a_plain_decorator_is_cancelled_too(mq, backend):
     assert ended == ["cancelled"]
 
 
+def plain_decorator(function):
+    return wraps(function)(lambda *arguments: function(*arguments))
+
+
 @both_loops
-def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_cleanup(mq, backend):
+@pytest.mark.parametrize("decorator", [lambda function: function, plain_decorator], ids=["bare", "decorated"])
+def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_cleanup(mq, backend, decorator):
     app, cleaned = App(mq.namesrv), []
 
     @app.task(timeout=0.2, **ONCE)
+    @decorator
     async def slow(seconds: float) -> int:
         try:
             await anyio.sleep(seconds)

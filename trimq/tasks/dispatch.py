@@ -88,13 +88,14 @@ def dispatcher(
     in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
     if limit_s:
         in_thread = host.call_timed_job
+    cleanup_s = min(limit_s or inf, CLOSE_GRACE_S) if is_task else None
 
     async def call_handler(message: Received) -> object:
         topic = _declared_topic(group, message)
         function = group.handlers[topic].function
         arguments, named = readers[topic].read(message, supply)
         if not is_async[topic]:
-            call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
+            call = partial(_call_plain, partial(function, *arguments, **named), in_thread, cleanup_s)
             return raise_if_outcome(await call_checked(partial(_let_finish, call), message))
         result = await cast("Awaitable[object]", function(*arguments, **named))
         return raise_if_outcome(await result if inspect.iscoroutine(result) else result)
@@ -103,7 +104,7 @@ def dispatcher(
     for middleware in reversed(host.middleware):
         chain = partial(_call_middleware, middleware, chain)
     if is_task and not has_threads:
-        chain = partial(_call_apart, chain, min(limit_s or inf, CLOSE_GRACE_S))
+        chain = partial(_call_apart, chain, cleanup_s)
 
     async def handle(message: Received) -> None:
         try:
@@ -192,14 +193,15 @@ async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received
     return await run_apart(partial(call, message), cleanup_s)
 
 
-async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> object:
+async def _call_plain(handler: Callable[[], object], in_thread: _InThread, cleanup_s: float | None) -> object:
     def call() -> object:
         thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
     calls: Calls = []
     result = await in_thread(call)
-    if inspect.isawaitable(result):
-        result = await result
+    if inspect.isawaitable(result):  # as from a plain decorator around an async function
+        pending = result
+        result = await (pending if cleanup_s is None else run_apart(lambda: pending, cleanup_s))
     require_awaited(calls, result, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
