@@ -459,3 +459,28 @@ def test_trimq_client_against_apache_rocketmq(module: str, feature: str, servers
             )
         )
     assert not found.problems, found.problems
+
+
+def test_a_clone_without_a_topic_copies_the_offsets_of_all_topics(servers: Callable[[str], Apache]) -> None:
+    try:
+        running = servers("server5")
+    except Unavailable as reason:
+        pytest.skip(str(reason))
+    running.wait_ready()
+
+    async def main() -> None:
+        async with trimq.connect(running.namesrv) as client:
+            queues = []
+            for topic in "cloned-1", "cloned-2":
+                await client.admin.create_topic(topic, queues=1)
+                queues.append((await client.send(topic, b"read")).queue)
+            async with client.pull("original") as original:
+                await original.assign(dict.fromkeys(queues, Start.FIRST))
+                assert len(await _polled(original, 2)) == 2
+                await original.commit()
+            await client.admin.clone("original", "copy")
+            assert (await client.admin.lag("copy")).topics == ["cloned-1", "cloned-2"]
+            with pytest.raises(TrimqError, match="misspelt"):
+                await client.admin.clone("misspelt", "copy")
+
+    trio.run(main)

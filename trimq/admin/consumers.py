@@ -14,6 +14,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
+from trimq.admin.replica_groups import is_trimq
 from trimq.admin.session import Changes, Outcome, Session, if_supported, in_parallel, leaders, optional, strict
 from trimq.admin.times import utc
 from trimq.admin.topics import counted, delete_at, known_route, queue_offsets, readers_of
@@ -553,8 +554,16 @@ class GroupAdmin(AdminBase):
 
     async def clone(self, source: str, destination: str, topic: str = "") -> None:
         """Copy one consumer group's offsets to another, for one topic or for all but the source's retry topics."""
-        header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
         names = await (self._groups_of(topic) if topic else self._every_group())
+        if not topic and not all([await is_trimq(self._routed, name) for name in names]):
+            # Without a topic, Apache's brokers report success and copy nothing.
+            topics = (await self.lag(source)).topics
+            if not topics:
+                raise NoRoute(f"consumer group {source} has no offsets to copy", advice="check its name")
+            for each in topics:
+                await self.clone(source, destination, each)
+            return
+        header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
         await self._where_known(names, RequestCode.CLONE_GROUP_OFFSET, header.to_ext())
 
     async def _where_known(self, names: Sequence[str], code: int, ext: Mapping[str, str]) -> list[bytes]:

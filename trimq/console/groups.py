@@ -148,7 +148,7 @@ class GroupPages:
             raise BadRequest(f"consumer group {name} already exists", advice="choose another name, or reset that group")
         topics = (await self._admin.lag(source)).topics
         await self.create_group(arguments)
-        for topic in topics:  # one by one: without a topic, Apache's brokers report success and do nothing
+        for topic in topics:  # one by one, which needs no right on other topics
             await self._admin.clone(source, name, topic)
 
     async def delete_group(self, arguments: Arguments) -> None:
