@@ -169,6 +169,8 @@ def _check_alone(found: Membership | None, own: Member, uuid: str) -> None:
         remedy = f"replace that key with brokerRole={detail.strategy.upper()}_MASTER"
     else:
         remedy = f"replace that key with brokerRole=SLAVE and brokerId={me.rank}"
+    if len(ids) > 1:
+        remedy = f"if they are gone for good, run trimq broker recover with this configuration; otherwise {remedy}"
     raise StoreRefused(
         f"this store's replica group has the members {', '.join(ids)}, but replicationStrategy=local would run "
         f"{own.id} alone, without messages that the others may have accepted since: {remedy}"

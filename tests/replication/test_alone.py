@@ -22,10 +22,12 @@ from broker.replication.base import (
     TransferFailed,
 )
 from broker.replication.membership import GroupDetail, first_entry
+from broker.replication.recovery import open_survivor
 from broker.replication.replicator import GroupConfig, RaftPeer, RaftReplicator
 from broker.store.commit_log import open_commit_log
 from broker.store.errors import StoreRefused
 from broker.store.fs_memory import MemoryFileSystem
+from broker.store.message_store import StoreConfig
 from raft.core.types import Member, Membership
 from raft.env import PeerStream
 from raft.node import RaftNode
@@ -405,3 +407,30 @@ async def test_a_store_of_a_larger_group_is_refused_with_the_keys_that_open_it(
             async with running(machine.disks["g"]):
                 pass
     assert caught.group_contains(StoreRefused, match=f"replace that key with {re.escape(remedy)}$")
+
+
+@pytest.mark.parametrize("strategy", ["raft", "async"])
+async def test_a_store_whose_peers_are_gone_runs_alone_after_the_recovery_that_its_refusal_names(
+    autojump_clock: MockClock, strategy: str
+) -> None:
+    async with cluster(start=False, strategy=strategy) as c:
+        c.config_cluster = "c"
+        await c.start()
+        await c.until(lambda: c.leader("g") is not None and len(c.leader("g").replicator.replicas.voters) == 3, 20)
+        await c.settled("g")
+        await c.machines["n1"].kill()
+    fs = c.machines["n1"].disks["g"]
+    with pytest.raises(ExceptionGroup) as caught:
+        async with running(fs):
+            pass
+    assert caught.group_contains(StoreRefused, match="if they are gone for good, run trimq broker recover")
+
+    alone = GroupConfig(cluster="c", group="g", node_id="n0", peers=(RaftPeer("n0"),), client_addr="a:1")
+    async with open_small_store(fs) as store:
+        clock = store.clock
+    async with open_survivor(fs, clock, StoreConfig(), alone) as survivor:
+        await survivor.recover(random.Random(1))
+    async with running(fs) as r:
+        assert r.source.put(b"alone")
+        await trio.sleep(0.5)
+        assert r.ok() == [b"alone"]
