@@ -419,6 +419,7 @@ def test_a_worker_whose_event_loop_hangs_is_replaced_and_shows_where(mq, project
         (Report(longest_timeout_s=2), 20, 40),
         (Report(longest_timeout_s=300), 290, 310),
         (Report(is_stopping=True), 1e6, 0),
+        (Report({"g": Jobs(running=1)}, is_stopping=True), 20, 40),
     ],
 )
 def test_a_handler_may_block_for_as_long_as_its_timeout(tmp_path: Path, report, spared_s, killed_s) -> None:
@@ -448,3 +449,20 @@ def test_the_health_port_outlasts_resets_and_half_requests(capfd) -> None:
         with pytest.raises(OSError, match="in use"), serving("127.0.0.1", port, dict):
             pass
     assert capfd.readouterr().err == ""
+
+
+def test_a_successor_that_hangs_in_its_start_is_replaced(mq, project: Path) -> None:
+    hang_once = """
+import os, time
+if os.path.exists("hang"):
+    os.remove("hang")
+    time.sleep(3600)
+"""
+    (project / "billing.py").write_text(SERVICE + hang_once)
+    with running(project, "billing", "-n", mq.namesrv, "--max-stall=2", "--http", str(port := free_port())) as process:
+        first = ready(process)
+        wait_for_page(port, "/readyz", 200, "")
+        (project / "hang").touch()
+        os.kill(first, signal.SIGKILL)
+        assert any("has not started after" in line for line in process.stderr)
+        assert ready(process) != first

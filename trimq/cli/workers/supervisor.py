@@ -47,8 +47,15 @@ def _say(text: str) -> None:
 
 class _Worker:
     def __init__(
-        self, command: Sequence[str], target: str, path: Path, cwd: Path | None = None, max_stall_s: float | None = None
+        self,
+        command: Sequence[str],
+        target: str,
+        path: Path,
+        cwd: Path | None = None,
+        max_stall_s: float | None = None,
+        start_limit_s: float = math.inf,
     ) -> None:
+        self._start_limit_s = start_limit_s
         self.path = path
         self._report: Report | None = None
         arguments = [*command, "--supervised", str(path), "--", target]
@@ -89,20 +96,27 @@ class _Worker:
         """Return the exit status, or None. Kill a worker that is stalled, or has finished and does not exit."""
         self._note_age()
         report = self.report
-        if report is None or self.process.poll() is not None:
-            return self.process.poll()
-        if report.is_done and self.age_s > EXIT_S:
-            _say(f"worker {self.process.pid} does not exit, killing it")
-            self._kill()
-        elif not (report.is_done or report.is_stopping) and self.age_s > self._stall_limit_s(report):
-            _say(f"the event loop of worker {self.process.pid} has been blocked for {self.age_s:.0f} s, killing it")
-            self.was_stalled = True
-            self._ask_for_stacks()
-            self._kill()
+        if self.process.poll() is not None:
+            return self.process.returncode
+        if report is None:
+            if self.age_s > self._start_limit_s:
+                self._kill_stalled(f"worker {self.process.pid} has not started after {self.age_s:.0f} s")
+        elif report.is_done:
+            if self.age_s > EXIT_S:
+                _say(f"worker {self.process.pid} does not exit, killing it")
+                self._kill()
+        elif self.age_s > self.stall_limit_s(report) and (report.is_busy or not report.is_stopping):
+            self._kill_stalled(f"the event loop of worker {self.process.pid} has been blocked for {self.age_s:.0f} s")
         return self.process.poll()
 
-    def _stall_limit_s(self, report: Report) -> float:
+    def stall_limit_s(self, report: Report) -> float:
         return self._max_stall_s or max(STALLED_S, report.longest_timeout_s)
+
+    def _kill_stalled(self, reason: str) -> None:
+        _say(f"{reason}, killing it")
+        self.was_stalled = True
+        self._ask_for_stacks()
+        self._kill()
 
     def _ask_for_stacks(self) -> None:
         if sys.platform != "win32":
@@ -124,7 +138,9 @@ class Supervisor:
     def __init__(self, command: Sequence[str], target: str, folder: Path, max_stall_s: float | None = None) -> None:
         self._max_stall_s = max_stall_s
         self._systemd = Systemd()
-        self._is_ready = False
+        self._began: float | None = time.monotonic()  # noqa: TID251
+        self._start_limit_s = math.inf
+        """How long a successor may take to start. That is unknown until the first worker has started."""
         self._command = command
         self._target = target
         self._cwd = Path.cwd()
@@ -155,7 +171,8 @@ class Supervisor:
         try:
             self._start(wanted)
             while self._pause():
-                self._notify_systemd()
+                self._systemd.alive()
+                self._note_first_start()
                 if reload and (changed := _sources()) != sources:
                     path, _ = min(changed.items() ^ sources.items())
                     _say(f"{path} changed, restarting")
@@ -213,11 +230,12 @@ class Supervisor:
         self._restarts[limit or "exit"] += 1
         self._start(1)
 
-    def _notify_systemd(self) -> None:
-        self._systemd.alive()
-        if not self._is_ready and any(worker.report is not None for worker in self._workers):
-            self._is_ready = True
-            self._systemd.ready()
+    def _note_first_start(self) -> None:
+        for worker in self._workers:
+            if self._began is not None and (report := worker.report) is not None:
+                took_s = time.monotonic() - self._began  # noqa: TID251
+                self._began, self._start_limit_s = None, 2 * took_s + worker.stall_limit_s(report)
+                self._systemd.ready()
 
     def _signalled(self, *_: object) -> None:
         self._signals += 1
@@ -236,7 +254,11 @@ class Supervisor:
         while self._missing:
             cwd = self._cwd if os.path.isdir(self._cwd) else None
             try:
-                self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd, self._max_stall_s))
+                self._workers.append(
+                    _Worker(
+                        self._command, self._target, next(self._reports), cwd, self._max_stall_s, self._start_limit_s
+                    )
+                )
             except OSError as error:  # such as too little memory, or an environment that is being rebuilt
                 _say(f"cannot start a worker, will retry: {error}")
                 return
