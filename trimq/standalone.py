@@ -173,7 +173,8 @@ async def open_servers(directory: Path | None, port: int, config: BrokerConfig) 
         store = str(directory / "store") if directory is not None else "memory"
         config = replace(config, namesrv=(namesrv,), strategy=Strategy.LOCAL, store_dir=store)
         async with open_broker([config], env) as broker:
-            await broker.wait_ready()
+            while not any(replica.ready for replica in broker.replicas):  # noqa: ASYNC110  (a repair reopens it)
+                await trio.sleep(0.005)
             await until_listed(namesrv, broker.replicas[0])
             yield namesrv, broker.replicas[0]
 

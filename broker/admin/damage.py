@@ -29,8 +29,8 @@ async def give_up_damage(
     try:
         remedy = await remedy_for(store, damage, replicator.founding_entry())
         lost = await _describe(store, state, remedy)
-        if (remedy.blanked or remedy.cut_after) and not accept_loss:
-            raise TrustRefused(f"{lost}. To accept the loss, pass --accept-loss")
+        if not accept_loss:
+            raise TrustRefused(f"{lost}. To go on, pass --accept-loss")
         if remedy.cut_after is not None:
             await replicator.give_up_tail(remedy.cut_after.end)
         await remedy.apply(store)
@@ -45,14 +45,17 @@ async def _describe(store: MessageStore, state: GroupState, remedy: Remedy) -> s
     losses = []
     if remedy.blanked:
         size = sum(map(len, remedy.blanked))
-        losses.append(f"{size} bytes of the log are lost, with {await _messages_in(store, state, remedy.blanked)}")
+        messages = await _messages_in(store, state, remedy.blanked)
+        losses.append(
+            f"{size} bytes of the log are lost, with {messages}. To send one again, give it a new idempotency key"
+        )
     if remedy.cut_after is not None:
         losses.append(
-            f"the log is cut after entry {remedy.cut_after.index}, which loses the last changes and consumer offsets. "
-            "The intact messages after it are saved in the store's diverged/ directory: send them with trimq broker "
-            "diverged resend"
+            f"the log is cut after entry {remedy.cut_after.index}, which loses the last consumer offsets, topics and "
+            "settings. The intact messages after it are saved in the store's diverged/ directory: create their topics "
+            "again, and send them with trimq broker diverged resend"
         )
-    return "; and ".join(losses) or "none: the damaged entries are restored as they were"
+    return ". Also, ".join(losses) or "nothing is lost: the damaged entries are restored as they were"
 
 
 async def _messages_in(store: MessageStore, state: GroupState, ranges: Sequence[range]) -> str:

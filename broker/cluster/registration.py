@@ -439,7 +439,8 @@ class Registration(Component):
                 await changed.wait()
 
     def _note(self, address: str, server: _Server, reported: int, *, reached: bool) -> None:
-        if reached != server.reached:
+        is_member = self._replicator.node_id in self._replicator.replicas  # otherwise nothing has been registered
+        if reached != server.reached and is_member:
             log.info(
                 "name server is reachable again" if reached else "cannot register with the name server, retrying",
                 extra={"namesrv": address, "broker": self._config.broker_name},

@@ -258,7 +258,7 @@ class LeaseExpiry(Component):
             return []
         if isinstance(state, Dead) and lease.suspect:
             state = Dead(state.attempts, Failure("its consumer went silent in the last attempt"))
-            log.warning(
+            log.error(
                 "dead-lettering a message that may have killed its consumers",
                 extra={"group": group.name, "topic": read_topic(record, group.name), "id": _id_of(record)},
             )

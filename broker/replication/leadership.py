@@ -54,7 +54,7 @@ from raft.core.types import Role as CoreRole
 from raft.group import RaftGroup
 from raft.log_writer import STALLED_S
 from raft.storage import LogStorage, StorageDamaged
-from trimq.wire.body.group import DIVERGED, INCOMPLETE
+from trimq.wire.body.group import DAMAGED_ALONE, DIVERGED, INCOMPLETE
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
@@ -487,7 +487,7 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
     if group is None or group.core is None:
         if fault is not None and group is not None and group.members.alone:
             command = advice(group.settings.group, group.node_id)
-            return StorageHealth.DAMAGED, f"{fault.detail}; no other replica exists: to give that up, run {command}"
+            return StorageHealth.DAMAGED, f"{fault.detail}; {DAMAGED_ALONE}: to give it up, run {command}"
         if fault is not None:
             return StorageHealth.DAMAGED, fault.detail
         waiting = group.waiting_for if group is not None else "startup to finish"

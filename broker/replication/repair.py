@@ -90,7 +90,9 @@ class LogRepair:
                     raise ReopenPlanned(self._reopens_for)
                 if self._storage.damage is not None and self._group.members.alone:
                     facts = {**self._labels, "remedy": advice(self._group.settings.group, self._group.node_id)}
-                    log.error("log damaged and no other replica exists; the log is read-only", extra=facts)
+                    log.error(
+                        "log damaged and no other replica exists; an operator must give up the damage", extra=facts
+                    )
                 elif self._storage.damage is not None:
                     await self._repair()
                 elif self._replaces:

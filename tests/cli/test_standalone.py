@@ -14,6 +14,8 @@ import trio
 from tests.broker.helpers.registration import NAMESRV, addresses, name_server
 from tests.broker.support import World, open_local
 from tests.cli.helpers.standalone import environment, standalone, trimq
+from tests.support.ports import free_port
+from trimq import blocking
 
 
 @pytest.mark.slow
@@ -123,3 +125,26 @@ def test_a_console_port_that_has_no_effect_is_warned_of(tmp_path: Path) -> None:
         process.stdout.readline()
         process.terminate()
         assert "--console-port has no effect" in process.communicate(timeout=20)[1]
+
+
+@pytest.mark.slow
+def test_it_finishes_starting_after_its_damaged_log_is_repaired(tmp_path: Path) -> None:
+    port, trimq_command = free_port(), [sys.executable, "-m", "trimq.cli"]
+    command = [*trimq_command, "standalone", "--dir", tmp_path, "--print-address", "--console-port=-1"]
+    command += ["--port=0", f"--broker-port={port}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        with blocking.connect(server.stdout.readline().strip(), default_timeout=60) as mq:
+            mq.send("orders", "a lamp")
+        server.terminate()
+    with min((tmp_path / "store/commitlog").iterdir()).open("r+b") as segment:
+        segment.seek(segment.read(1 << 20).index(b"lamp"))
+        segment.write(b"desk")
+    command[command.index("--port=0")] = f"--port={(namesrv_port := free_port())}"
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            assert any("give up the damage" in line for line in server.stderr)
+            repair = [*trimq_command, "broker", "trust-log", "standalone", "n0", "--accept-loss"]
+            subprocess.run([*repair, "-n", f"127.0.0.1:{namesrv_port}"], check=True)
+            assert server.stdout.readline() == f"127.0.0.1:{namesrv_port}\n"
+        finally:
+            server.terminate()

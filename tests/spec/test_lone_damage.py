@@ -81,9 +81,8 @@ async def scenario(sim, when, size, caplog):
 
     async with sim.client() as mq:
         trust = lambda **options: mq.admin.trust_log(GROUP, node.name, address=f"{node.ip}:10911", **options)  # noqa: E731
-        if size > 1:
-            with pytest.raises(BrokerError, match="--accept-loss"):
-                await trust()
+        with pytest.raises(BrokerError, match="--accept-loss"):
+            await trust()
         lost = await trust(accept_loss=True)
         await trio.sleep(3)
         await mq.admin.create_topic("new", queues=1)
@@ -174,7 +173,7 @@ async def test_a_start_by_time_skips_nothing_else_also_if_the_log_was_not_flushe
 
 @lone()
 async def test_the_entry_that_founds_the_group_is_restored(sim, mq, messages, damage):
-    assert (await damage(100)).startswith("none")
+    assert (await damage(100)).startswith("nothing is lost")
     await mq.send("orders", "20")
     assert sorted(await received(mq.pop("orders", group="g", start=Start.FIRST), 5)) == list(range(21))
 

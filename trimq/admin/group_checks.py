@@ -9,7 +9,7 @@ from trimq.admin.machines import VOTERS_MIN, shortcoming
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.admin.replica_settings import differences, keeps_less
 from trimq.plural import plural
-from trimq.wire.body.group import DIVERGED, INCOMPLETE, ReplicaStatus
+from trimq.wire.body.group import DAMAGED_ALONE, DIVERGED, INCOMPLETE, ReplicaStatus
 
 __all__ = ["FAILOVERS_MAX", "of_group"]
 
@@ -140,6 +140,8 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
         )
     elif _has_fault(replica):
         advice = f"check its disk and its log, and watch it with {command}"
+        if DAMAGED_ALONE in replica.detail:
+            advice = f"trimq broker trust-log {group.name} {node}"
         if replica.is_empty and not group.has_data:
             advice = "start all nodes: a new replica group forms only when all are up"
             if are_all_up:

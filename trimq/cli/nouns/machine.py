@@ -144,8 +144,8 @@ class _Change:
         await self._record(directory, [each for each in directory.hosts if each != host], [host])
         echo(f"removed {name}: stop its node" if machine else f"{name} is no member: stop its node if it runs")
         echo(
-            "its directory still has the cluster's secrets and its TLS key: erase it, or if you cannot, change the "
-            "secrets with trimq account rotate, first that of the brokers' own account"
+            "its directory still has the cluster's secrets and its TLS key: erase it. If you cannot, change the "
+            'secrets as "Authentication between brokers" in the manual describes, which takes rolling restarts'
         )
 
     def listed(self, name: str) -> str:

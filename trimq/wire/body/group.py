@@ -9,6 +9,7 @@ from trimq.wire.body.base import I32, I64, Body
 
 __all__ = [
     "CANCEL_POP",
+    "DAMAGED_ALONE",
     "DIVERGED",
     "FEATURES",
     "FEATURE_OF_LEVEL",
@@ -27,6 +28,8 @@ PORT_STRIDE: Final = 20
 """The distance between the client ports of a machine's replica groups."""
 RECENT_MS: Final = 15 * 60_000
 """For how long a replica's crashes and elections are reported. The alerts use the same period."""
+DAMAGED_ALONE: Final = "no other replica has the damaged range"
+"""In the detail of a replica whose operator must give that up."""
 DIVERGED: Final = "diverged from its replica group"
 """How the `detail` of a diverged replica starts."""
 INCOMPLETE: Final = "its oldest log files were deleted"
