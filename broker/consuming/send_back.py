@@ -23,7 +23,7 @@ from broker.deferred.delay_routing import DelayRouter
 from broker.deferred.quarantine import log_quarantined
 from broker.hooks import Component, on_term_end
 from broker.log.admission import Admission
-from broker.log.requests import PutMessage
+from broker.log.requests import PutMessage, Response
 from broker.metadata.groups import GroupInfo, retry_policy, settings_of
 from broker.metadata.ops import Op, key_of
 from broker.metadata.reused_positions import is_another_message
@@ -61,6 +61,7 @@ FIRST_RETRY_LEVEL = 3
 """The delay level of the first retry, 10 s by default. Each further attempt uses the next level."""
 REQUESTS_KEPT = 4_096
 """A repeated request is recognised until its consumer group has sent at least this many later ones."""
+UNCONFIRMED_MAX = 100_000
 FORGET_EVERY = 512
 """The number of a consumer group's requests after which its old ones are forgotten."""
 
@@ -110,9 +111,12 @@ class SendBackProcessor(Component):
         self._epochs = epochs
         self._requests = Counter[int]()
         """The number of requests with an id in this term, by consumer group id."""
+        self._unconfirmed: set[tuple[int, int]] = set()  # membership only
+        """The consumer group ids and positions of the messages whose copies wait for a slave."""
 
     @on_term_end
     def end_term(self) -> None:
+        self._unconfirmed.clear()
         self._requests.clear()
 
     @route(RequestCode.CONSUMER_SEND_MSG_BACK, pool="client", needs=Needs.ADMITTING, right=use_group("group"))
@@ -178,8 +182,7 @@ class SendBackProcessor(Component):
             last = self._replicator.visible() - 1  # the copy is no later
             return request.success() if self._replicator.proposals.is_safe(last) else self._stamped(request, last)
         if not header.request_id and not header.handle:  # its consumer knows no stamps
-            self._admission.require_slaves_for_retry()
-            response.like_send = self._replicator.proposals.next_shortfall is not Shortfall.NO_SLAVES
+            self._respond_like_send(response, (info.gid, header.offset))
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
@@ -195,9 +198,23 @@ class SendBackProcessor(Component):
             self._forget_old_requests(info.gid)
             message.mark = placed
         self._admission.sends.put(message, response)
+        if response.like_send and self._replicator.proposals.next_shortfall is Shortfall.SLAVE_NOT_AVAILABLE:
+            self._unconfirmed.add((info.gid, header.offset))
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None
+
+    def _respond_like_send(self, response: Response, delivery: tuple[int, int]) -> None:
+        """Report a shortfall as an error, so that the consumer keeps the message. Raises `Refused` for its repeats.
+
+        The first request is always stored, because Go's client up to 2.1.2 commits whatever the response is.
+        """
+        shortfall = self._replicator.proposals.next_shortfall
+        response.like_send = shortfall is not Shortfall.NO_SLAVES
+        if shortfall is not Shortfall.SLAVE_NOT_AVAILABLE or len(self._unconfirmed) >= UNCONFIRMED_MAX:
+            self._unconfirmed.clear()
+        elif delivery in self._unconfirmed:
+            self._admission.require_slaves_for_retry()
 
     def _stamped(self, request: Request, position: int) -> bytes:
         return request.success(SendBackResponse(stamp=self._epochs.stamp(), position=position).to_ext())

@@ -101,9 +101,10 @@ class Admission:
             raise NotLeading(self.leader_term.owner.leader)
 
     def require_slaves_for_retry(self) -> None:
-        """Refuse a failed message of a RocketMQ consumer while a promotion could lose it. The consumer then keeps it.
+        """Refuse another copy of a RocketMQ consumer's failed message while a promotion could lose it.
 
-        Those consumers commit past a stored copy, even at a slave that lacks it, whatever the status of their send.
+        After a send-back has failed, the consumer sends the message itself. It commits past any copy that is stored,
+        whatever the status, and even at a slave that lacks it.
         """
         if self.leader_term.owner.next_shortfall is Shortfall.SLAVE_NOT_AVAILABLE:
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "too few slaves are in sync to store a retry: try again")

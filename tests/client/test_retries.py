@@ -97,8 +97,7 @@ def test_a_policy_that_cannot_be_honoured_is_refused(wrong):
 
 @every_consumer
 @one_node
-async def test_a_dead_letter_keeps_its_reason_and_a_redrive_reaches_the_group(sim, kind, caplog):
-    caplog.set_level("CRITICAL", "trimq.client.retries")  # pytest-xdist cannot report a log with a lone surrogate
+async def test_a_dead_letter_keeps_its_reason_and_a_redrive_reaches_the_group(sim, kind):
     async with sim.client() as mq:
         (sent,) = await one_queue(mq, b"x")
         async with consume(mq, kind) as consumer:

@@ -85,11 +85,20 @@ def test_a_rocketmq_consumer_keeps_a_failed_message_until_the_slave_has_its_copy
         )
         if slave_is == "down":
             await slave.kill()
+            await trio.sleep(5)
         else:
-            slave.pause()
+            slave.pause()  # the master cannot know of that in advance
         with pytest.raises(BrokerError):
             await request(RequestCode.CONSUMER_SEND_MSG_BACK, back.to_ext())
         await trio.sleep(30)
+        for _ in range(3):
+            with pytest.raises(BrokerError):
+                await request(RequestCode.CONSUMER_SEND_MSG_BACK, back.to_ext())
+        await trio.sleep(15)
+        copies = await stored(mq, "%DLQ%g" if level else "%RETRY%g")
+        assert len(copies) == (1 if slave_is == "down" else 2), (
+            "for a client that ignores the response, but not for each repeat"
+        )
         with pytest.raises(BrokerError, match="too few slaves"):  # how Java's consumer goes on after that error
             await request(RequestCode.SEND_MESSAGE, resend.to_ext(), b"order")
         if slave_is == "down":
