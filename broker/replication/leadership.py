@@ -72,6 +72,7 @@ __all__ = [
     "RoleState",
     "end_of",
     "group_replicas",
+    "has_no_peer",
     "replica_status",
 ]
 
@@ -480,12 +481,18 @@ def replica_status(
     )
 
 
+def has_no_peer(group: RaftGroup) -> bool:
+    """Return whether no other replica can have the log. A master's slaves are members once they have joined."""
+    members = group.members
+    return members.alone or (members.own is not None and len(members.all) == 1 and not members.connected_ids)
+
+
 def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tuple[StorageHealth, str]:
     if failure:
         return StorageHealth.FAILED, failure
     fault = store.log.fault
     if group is None or group.core is None:
-        if fault is not None and group is not None and group.members.alone:
+        if fault is not None and group is not None and has_no_peer(group):
             command = advice(group.settings.group, group.node_id)
             return StorageHealth.DAMAGED, f"{fault.detail}; {DAMAGED_ALONE}: to give it up, run {command}"
         if fault is not None:

@@ -19,6 +19,7 @@ from typing import Any, Final
 import trio
 
 from broker.replication.base import ReopenPlanned
+from broker.replication.leadership import has_no_peer
 from broker.replication.master_slave.suspect_log import advice
 from broker.replication.storage import MEMBERS_PATH, RaftStorage, ReplicatedStore
 from broker.store.entry import StoredEntryId
@@ -88,7 +89,7 @@ class LogRepair:
                 await self._wake.wait()
                 if self._reopens_for:
                     raise ReopenPlanned(self._reopens_for)
-                if self._storage.damage is not None and self._group.members.alone:
+                if self._storage.damage is not None and has_no_peer(self._group):
                     facts = {**self._labels, "remedy": advice(self._group.settings.group, self._group.node_id)}
                     log.error(
                         "log damaged and no other replica exists; an operator must give up the damage", extra=facts

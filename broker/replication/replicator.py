@@ -45,7 +45,7 @@ from broker.replication.base import (
 from broker.replication.config import GroupConfig, RaftPeer
 from broker.replication.fence import fenced_from, refusal, store_fence
 from broker.replication.forwarding import Forwarder
-from broker.replication.leadership import group_replicas, replica_status
+from broker.replication.leadership import group_replicas, has_no_peer, replica_status
 from broker.replication.master_slave.rules import RAFT, GroupRules, detail_of
 from broker.replication.master_slave.suspect_log import Trust, TrustRefused, trust_log
 from broker.replication.member_changes import MemberChanges
@@ -563,7 +563,7 @@ class RaftReplicator:
     def lone_damage(self) -> Damage | None:
         """The damage of a log that no other replica has."""
         fault = self._store.log.fault
-        return fault.damage if fault is not None and self._check_alive().members.alone else None
+        return fault.damage if fault is not None and has_no_peer(self._check_alive()) else None
 
     def founding_entry(self) -> Entry | None:
         return cast(RaftStorage, self._check_alive().storage).founding_entry()

@@ -15,12 +15,14 @@ from broker.store.scrub import scrub_once
 from broker.store.segment import HEADER_BLOCK_BYTES, segment_path
 from tests.client.helpers.jobs import ADMIN, ONE
 from tests.support.bugs import run_simulation
-from tests.support.seeds import tiered
+from tests.support.seeds import further, tiered
 from trimq import Message, Outcome, Start
 from trimq.errors import BrokerError
 from trimq.sim.cluster import SimNode
 
 GROUP, SEGMENT_BYTES, COUNT = "broker-a", 64 << 10, 120
+WITHOUT_RAFT = {"dleger": False, "peers": (), "preferred_leader": ""}
+KINDS = {"raft": {}, "master": {**WITHOUT_RAFT, "strategy": Strategy.AUTO}}
 
 
 async def received(opening, seconds):
@@ -122,10 +124,11 @@ async def scenario(sim, when, size, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(8, in_ci=1))
-@pytest.mark.parametrize("size", [1, 8, 4096])
+@pytest.mark.parametrize("size", [1, further(8), 4096])
 @pytest.mark.parametrize("when", ["running", "stopped", "killed"])
-def test_a_lone_broker_goes_on_after_damage(when, size, seed, caplog):
-    settings = replace(ONE, segment_bytes=SEGMENT_BYTES)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_lone_broker_goes_on_after_damage(kind, when, size, seed, caplog):
+    settings = replace(ONE, segment_bytes=SEGMENT_BYTES, broker={**ADMIN, **KINDS[kind]})
     run_simulation(lambda sim: scenario(sim, when, size, caplog), seed=seed, settings=settings, limit_s=2000)
 
 
@@ -164,7 +167,7 @@ def lone(settings=ONE):
 ALL_BUT_10 = [*range(10), *range(11, 20)]
 
 
-@lone(replace(ONE, broker={**ADMIN, "strategy": Strategy.LOCAL, "dleger": False, "peers": (), "preferred_leader": ""}))
+@lone(replace(ONE, broker={**ADMIN, **WITHOUT_RAFT, "strategy": Strategy.LOCAL}))
 async def test_a_start_by_time_skips_nothing_else_also_if_the_log_was_not_flushed(sim, mq, messages, damage):
     assert "offsets 10 to 10" in await damage(messages[10].position + 200)
     start = messages[0].stored_at - timedelta(milliseconds=1)
