@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import runpy
 import signal
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -466,3 +468,24 @@ if os.path.exists("hang"):
         os.kill(first, signal.SIGKILL)
         assert any("has not started after" in line for line in process.stderr)
         assert ready(process) != first
+
+
+def test_a_worker_on_a_full_disk_does_not_look_blocked(tmp_path: Path, monkeypatch) -> None:
+    reporter = Reporter(path := tmp_path / "report.json", max_jobs=None, max_bytes=None)
+    reporter.write()
+    os.utime(path, (0, 0))
+    monkeypatch.setattr(Path, "write_bytes", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    reporter.write()
+    assert path.stat().st_mtime > 0
+
+
+@pytest.mark.trio
+async def test_a_stopping_worker_reports_the_end_of_its_last_job_at_once(tmp_path: Path) -> None:
+    reporter = Reporter(path := tmp_path / "report.json", max_jobs=None, max_bytes=None)
+
+    async def job(_):
+        reporter.stopping()
+        assert read_report(path).is_busy
+
+    await reporter.counting("g", job)(None)
+    assert not read_report(path).is_busy

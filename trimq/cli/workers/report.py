@@ -97,7 +97,7 @@ def read_report(path: Path) -> Report | None:
     """Return a worker's last report, or None if it has not started to consume."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Report)
-    except OSError:
+    except (OSError, msgspec.DecodeError):  # it is empty if the disk is full
         return None
 
 
@@ -145,6 +145,8 @@ class Reporter:
                 jobs.outcomes[outcome] += 1
                 jobs.counts[bisect_left(jobs.bounds, seconds)] += 1
                 jobs.sum += seconds
+                if self.report.is_stopping:  # what blocks the event loop after the last job is no stalled handler
+                    self.write()
 
         return counted
 
@@ -181,11 +183,14 @@ class Reporter:
         popping = [each for each in self._consumers if isinstance(each, PopConsumer)]
         self.report.is_settling = any(each._outstanding.in_process.held for each in popping)
         self.report.resident = resident_bytes() or 0
-        with suppress(OSError):  # on Windows while it is being read; a lasting failure makes the worker unhealthy
+        try:
             if not self._path.parent.exists():  # temporary files have been cleaned up
                 self._path.parent.mkdir(mode=0o700, parents=True)
             (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
             new.replace(self._path)
+        except OSError:  # on a full disk, or on Windows while it is being read
+            with suppress(OSError):
+                self._path.touch()  # the event loop is not blocked
 
     async def check_outputs(self, client: Client, topics: Sequence[str]) -> None:
         """A check that fails for another reason keeps the last result. `probe` reports outages."""

@@ -53,9 +53,7 @@ class _Worker:
         path: Path,
         cwd: Path | None = None,
         max_stall_s: float | None = None,
-        start_limit_s: float = math.inf,
     ) -> None:
-        self._start_limit_s = start_limit_s
         self.path = path
         self._report: Report | None = None
         arguments = [*command, "--supervised", str(path), "--", target]
@@ -92,14 +90,14 @@ class _Worker:
         lingers = self.process.returncode is None and now - self._limited_at > LINGER_S
         return bool(report.leaves_for) and not self.is_replaced and (report.leaves_for != "exit" or lingers)
 
-    def poll(self) -> int | None:
+    def poll(self, start_limit_s: float = math.inf) -> int | None:
         """Return the exit status, or None. Kill a worker that is stalled, or has finished and does not exit."""
         self._note_age()
         report = self.report
         if self.process.poll() is not None:
             return self.process.returncode
         if report is None:
-            if self.age_s > self._start_limit_s:
+            if self.age_s > start_limit_s:
                 self._kill_stalled(f"worker {self.process.pid} has not started after {self.age_s:.0f} s")
         elif report.is_done:
             if self.age_s > EXIT_S:
@@ -140,7 +138,7 @@ class Supervisor:
         self._systemd = Systemd()
         self._began: float | None = time.monotonic()  # noqa: TID251
         self._start_limit_s = math.inf
-        """How long a successor may take to start. That is unknown until the first worker has started."""
+        """How long a worker may take to start. That is unknown until the first one has."""
         self._command = command
         self._target = target
         self._cwd = Path.cwd()
@@ -180,7 +178,7 @@ class Supervisor:
                     self._stop(self._workers)
                     self._start(wanted - self._missing)
                 for worker in list(self._workers):
-                    code, report = worker.poll(), worker.report
+                    code, report = worker.poll(self._start_limit_s), worker.report
                     if report is not None and not code and worker.needs_successor(report):
                         self._replace(worker, report.leaves_for)
                         worker.is_replaced = has_replaced = True
@@ -254,11 +252,7 @@ class Supervisor:
         while self._missing:
             cwd = self._cwd if os.path.isdir(self._cwd) else None
             try:
-                self._workers.append(
-                    _Worker(
-                        self._command, self._target, next(self._reports), cwd, self._max_stall_s, self._start_limit_s
-                    )
-                )
+                self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd, self._max_stall_s))
             except OSError as error:  # such as too little memory, or an environment that is being rebuilt
                 _say(f"cannot start a worker, will retry: {error}")
                 return
@@ -271,7 +265,7 @@ class Supervisor:
             assert worker.process.stdin is not None
             worker.process.stdin.close()
         for worker in workers:
-            while worker.poll() is None:
+            while worker.poll(self._start_limit_s) is None:
                 self._systemd.alive()
                 with suppress(subprocess.TimeoutExpired):
                     worker.process.wait(POLL_S)
