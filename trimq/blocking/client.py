@@ -604,7 +604,10 @@ class Received:
         self._portal.call(partial(self._inner.release, after), timeout)
 
     def dead_letter(self, reason: str = "", *, timeout: float | None = None) -> None:
-        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`."""
+        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`.
+
+        This also works after `ack`, for a message that must not run twice.
+        """
         self._portal.call(partial(self._inner.dead_letter, reason), timeout)
 
     @property

@@ -14,7 +14,7 @@ import anyio.abc
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import delay_level
-from trimq.client.model import Queue, Received
+from trimq.client.model import DeadLetter, Queue, Received, Retry
 from trimq.client.options import DEFAULT_ATTEMPTS, ConsumerOptions
 from trimq.client.requests import BrokerApi
 from trimq.errors import BrokerError, TrimqError
@@ -139,7 +139,7 @@ class Retries:
         log.error(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
-            exc_info=cause.error,
+            exc_info=_unexpected(cause.error),
         )
         return response
 
@@ -168,6 +168,12 @@ class Retries:
             delay_ms=delay_ms,
             offset=message.offset,
         )
+
+
+def _unexpected(error: BaseException | None) -> BaseException | None:
+    """Return the exception, unless the handler has only raised it to state its outcome."""
+    is_decision = isinstance(error, DeadLetter | Retry) and not (error.__cause__ or error.__context__)
+    return None if is_decision else error
 
 
 def own_limit(options: ConsumerOptions) -> float:

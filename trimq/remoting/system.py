@@ -257,7 +257,9 @@ class _SystemResolver:
             found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         # A server that has both kinds must not count twice.
         found = [each for each in found if each[0] == socket.AF_INET] or found
-        return sorted({address[0] for *_, address in found})
+        ips = sorted({address[0] for *_, address in found})
+        # Debian also lists a machine's own name under 127.0.1.1.
+        return [ip for ip in ips if ip != "127.0.1.1"] or ips
 
 
 class TrioNetwork(_SystemResolver):
