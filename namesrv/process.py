@@ -16,8 +16,8 @@ from trimq.remoting.system import TrioNetwork, connection_limit
 
 __all__ = ["open_name_server"]
 
-RESERVED_DESCRIPTORS = 32
-"""What a process without stores keeps for itself."""
+RESERVED_DESCRIPTORS = 64
+"""What a process without stores keeps for itself, and for the connections that it is refusing."""
 
 
 @asynccontextmanager

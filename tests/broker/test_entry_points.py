@@ -29,7 +29,7 @@ def test_connections_to_all_ports_leave_a_server_files_to_open(entry_point, tmp_
     raise_open_files_limit()
     limit = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
     with running(arguments_of(entry_point, tmp_path), preexec_fn=limit) as server, ExitStack() as clients:
-        for port in listening_ports(server):
+        for port in sorted(listening_ports(server), reverse=True):  # WebSocket first, which leaves the fewest
             for _ in range(OPEN_FILES):
                 clients.enter_context(socket.create_connection(("127.0.0.1", port)))
             wait_until_accepted(port)
