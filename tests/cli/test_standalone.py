@@ -134,8 +134,9 @@ def test_it_finishes_starting_after_its_damaged_log_is_repaired(tmp_path: Path) 
     command += ["--port=0", f"--broker-port={port}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         with blocking.connect(server.stdout.readline().strip(), default_timeout=60) as mq:
-            mq.send("orders", "a lamp")
-        server.terminate()
+            for order in ("a lamp", "a chair", "a shelf"):
+                mq.send("orders", order)
+        server.kill()  # so that the next start reads the log
     with min((tmp_path / "store/commitlog").iterdir()).open("r+b") as segment:
         segment.seek(segment.read(1 << 20).index(b"lamp"))
         segment.write(b"desk")
