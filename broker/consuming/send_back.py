@@ -62,6 +62,7 @@ FIRST_RETRY_LEVEL = 3
 REQUESTS_KEPT = 4_096
 """A repeated request is recognised until its consumer group has sent at least this many later ones."""
 UNCONFIRMED_MAX = 100_000
+"""Beyond this many copies that wait for a slave, a repeated request is stored again."""
 FORGET_EVERY = 512
 """The number of a consumer group's requests after which its old ones are forgotten."""
 
