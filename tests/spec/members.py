@@ -13,13 +13,13 @@ import trio
 import trimq
 from tests.spec.deployment import Deployment
 from tests.spec.grpc_calls import GrpcCaller, GrpcChannel
-from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, ORDERED, PUSH, Model, Subscription
+from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, ORDERED, PUSH, RETRY_S, Model, Subscription
 from trimq.errors import BrokerError, NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 
 INVISIBLE_S = 4
-RETRY = timedelta(seconds=1)
+RETRY = timedelta(seconds=RETRY_S)
 OUTAGE_S = 120
 """Longer than any failure lasts."""
 HEARTBEAT_S = 10
@@ -47,6 +47,8 @@ class Member:
         """How many more messages it handles. Any others that it has prefetched stay unhandled."""
         self.hangs = False
         """If set, its handler blocks forever on the next message."""
+        self.stalled_until: trio.Event | None = None
+        """If set, its handlers wait for this event before they start."""
         self._deployment, self._model, self._sub, self._host = deployment, model, sub, host
         self._network = deployment.sim.net.boot(host)
         self._scope = trio.CancelScope()
@@ -94,11 +96,16 @@ class Member:
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
         raise NotImplementedError
 
+    async def _wait_while_stalled(self) -> None:
+        if self.stalled_until is not None:
+            await self.stalled_until.wait()
+
     async def _handle(
         self, body: bytes, attempt: int, topic: str, tag: str | None, text: str, settle: Any, source: str = ""
     ) -> None:
         if self.hangs:
             await trio.sleep_forever()
+        await self._wait_while_stalled()
         async with self._handling[source]:
             self.quota -= 1
             if not body:  # a tombstone

@@ -41,6 +41,14 @@ COMMIT_S = 5.0
 BURIAL_S = 1.0
 """A gRPC member fails a message by hiding it for this long. Only then can the broker make it a dead letter."""
 LITE_EXPIRATION_S = 60
+RETRY_S = 1.0
+"""The delay that handlers ask for. No retry policy has a shorter one."""
+PREFETCH_S = 1.0
+"""A pop member releases a message that no handler has taken within this time."""
+NOTICE_S = 2.0
+"""A push member or an ordered pop member stops within this time when its topic is deleted."""
+PATTERN_CHECK_S = 3.0
+"""A member with a pattern checks this often which topics match."""
 
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
@@ -136,6 +144,8 @@ class Debt:
     redriven: bool = False
     not_before: float = -inf
     """The end of the retry delay that the group's policy has set."""
+    fetched_after: float = field(default=-inf, compare=False)
+    """No member can have fetched the next delivery before this time."""
 
     @property
     def is_in_retry_topic(self) -> bool:
@@ -153,6 +163,8 @@ class Run:
     attempt: int
     allowance: Allowance | None
     """The allowance that it has used up."""
+    may_be_stale: bool = False
+    """Whether it may be from before a reset, so that its outcome has no effect."""
 
 
 @dataclass(frozen=True)
@@ -176,8 +188,18 @@ class Subscription:
     """The unused allowances of every message that has had one."""
     active_at: float = 0
     """The time of its last delivery, or of the last event that may cause one."""
+    busy_since: float = -inf
+    """The start of the first handler after its last break."""
     letters: list[int] = field(default_factory=list)
     """Dead letters that were not redriven."""
+    buried_at: dict[int, float] = field(default_factory=dict)
+    """When each message has last been added to `letters`."""
+    doubtful_letters: Counter[int] = field(default_factory=Counter)
+    """Those of `letters` that may be missing, because the delivery may have ended before its outcome was stored."""
+    spare_letters: Counter[int] = field(default_factory=Counter)
+    """Dead letters that may exist besides `letters`, because a copy that is not owed may have lost its last attempt."""
+    used_attempts: Counter[int] = field(default_factory=Counter)
+    """The most attempts that a tolerated copy of each message may have used."""
     handled: list[int] = field(default_factory=list)
     finished_at: dict[int, float] = field(default_factory=dict)
     """When the last handler of each message has returned."""
@@ -223,8 +245,25 @@ class Subscription:
     def forgive(self, numbers: Iterable[int], why: Tolerance) -> None:
         """Mark these messages as no longer owed, but still tolerated."""
         for number in list(numbers):
-            self.owed.pop(number, None)
+            self.cancel(number)
             self.tolerate([number], why)
+
+    def cancel(self, number: int) -> Debt | None:
+        """End a debt without an outcome, and return it. Lost deliveries may already have made it a dead letter."""
+        debt = self.owed.pop(number, None)
+        if debt is not None:
+            self.note_attempts(number, debt.highest - 1)
+            if debt.highest > MAX_ATTEMPTS:
+                self.spare_letters[number] += 1
+        return debt
+
+    def note_attempts(self, number: int, used: int) -> None:
+        self.used_attempts[number] = max(self.used_attempts[number], used)
+
+    def doubt_letter(self, number: int) -> None:
+        """Allow one more of this message's dead letters to be missing."""
+        if self.doubtful_letters[number] < self.letters.count(number):
+            self.doubtful_letters[number] += 1
 
 
 class Model:
@@ -252,20 +291,36 @@ class Model:
     def create_topic(self, name: str, kind: str, queues: int, only_on: str | None = None) -> None:
         self.topics[name] = Topic(name, kind, queues, only_on, young=kind not in ("limited", "compacted"))
 
+    def begin_deletion(self, name: str) -> None:
+        """Record that a topic may be gone from now on. Call `delete_topic` when it is."""
+        topic = self.topics[name]
+        for message in self.messages.values():
+            if message.topic is topic:
+                message.kept_until = self.now()
+        for sub in self._readers(topic):
+            self._doubt_recent_letters(sub, topic)
+
     def delete_topic(self, name: str) -> None:
         topic = self.topics.pop(name)
         topic.deleted = True
+        messages = [message for message in self.messages.values() if message.topic is topic]  # also purged ones
         for sub in self._readers(topic):
-            for message in topic.messages:
-                copies = len(sub.tolerated.pop(message.number, ())) + bool(sub.owed.pop(message.number, None))
-                if sub.online:  # it may be in the member's memory
-                    sub.tolerated[message.number] = [Allowance(REMOVED, self.now() + self._held_for(sub))] * copies
+            until = self.now() + self._held_for(sub)
+            for message in messages:
+                copies = len(sub.tolerated.pop(message.number, ()))
+                if sub.cancel(message.number):
+                    copies += 1
+                may_be_fetched = sub.online and message.due < self.now() + RACE_S
+                if may_be_fetched:
+                    sub.tolerate([message.number] * copies, REMOVED, until)
             sub.unconfirmed = sub.source == name
 
     def purge(self, name: str) -> None:
         """Delete the messages in the topic's queues. Delayed messages and pending retries remain."""
         topic = self.topics[name]
         topic.young = False
+        for sub in self._readers(topic):
+            self._doubt_recent_letters(sub, topic)
         purged = [message for message in topic.messages if message.due < self.now() + RACE_S]
         for message in purged:
             certain = self._visible(message)
@@ -273,7 +328,7 @@ class Model:
             if certain:
                 topic.messages.remove(message)
             for sub in self._readers(topic):
-                debt = sub.owed.pop(message.number, None)
+                debt = sub.cancel(message.number)
                 if debt and (sub.online or not certain or debt.redriven or debt.highest > 1 or not debt.in_order):
                     sub.tolerate([message.number], REMOVED)
 
@@ -296,7 +351,7 @@ class Model:
             for sub in self._readers(topic):
                 debt = sub.owed.get(message.number)
                 if sub.mode in LITE and debt is not None:
-                    del sub.owed[message.number]
+                    sub.cancel(message.number)
                     self.reached["expired lite messages"] += 1
                     if debt.redriven:  # its copy is in a retry topic
                         sub.tolerate([message.number], REMOVED)
@@ -386,6 +441,8 @@ class Model:
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(sub.owed, AT_THE_START)
         sub.online_since, sub.outcomes = None, []
+        for allowances in sub.tolerated.values():  # those with a deadline are for what its members had in memory
+            allowances[:] = [kept for kept in allowances if kept.until == inf]
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
@@ -394,6 +451,8 @@ class Model:
         if crashed:
             self._lose_outcomes(sub)
             sub.crashes += 1
+        if crashed or sub.mode in GRPC:
+            self._lose_attempts_of_copies(sub)
         if sub.mode in GRPC:  # a message may be in the response to each poll that is cancelled
             lost = [debt for debt in sub.owed.values() if crashed or polling or debt.seen or debt.message.due > -inf]
             self._lose_attempts(sub, lost, len(self.replica_groups))
@@ -408,6 +467,15 @@ class Model:
         for debt in (lost := list(debts)):
             debt.highest += 1
         sub.lost_attempts += min(most, len(lost))
+
+    def _lose_attempts_of_copies(self, sub: Subscription) -> None:
+        """Record that each tolerated copy may have used an attempt. After its last, it is a dead letter."""
+        for number, allowances in sub.tolerated.items():
+            if not allowances:
+                continue
+            sub.used_attempts[number] += 1
+            if sub.used_attempts[number] >= MAX_ATTEMPTS:
+                sub.spare_letters[number] = max(sub.spare_letters[number], len(allowances))
 
     def member_joined(self, sub: Subscription) -> None:
         self._touch(sub)
@@ -454,12 +522,13 @@ class Model:
         self._touch(sub)
         sub.resetting_until = inf
         self._end_last_attempts(sub, [number for number in sub.burials if self.messages[number].key == name])
+        self._doubt_recent_letters(sub, self.topics[sub.source])
         for message in self.topics[sub.source].messages:
             if message.key == name:
                 if not self._visible(message) or (message.number in sub.owed and sub.wants(message)):
                     sub.tolerate([message.number], RESET)
                 if message.due < self.now() + 1:
-                    debt = sub.owed.pop(message.number, None)
+                    debt = sub.cancel(message.number)
                     if debt and (debt.redriven or not debt.in_order):
                         sub.tolerate([message.number], RESET, in_order=not debt.is_in_retry_topic)
                     if to == "first":
@@ -474,9 +543,10 @@ class Model:
         self._touch(sub)
         sub.resetting_until = inf
         self._end_last_attempts(sub, sub.burials)
+        self._doubt_recent_letters(sub, topic)
         for number, debt in list(sub.owed.items()):
             if debt.message.topic is topic:
-                del sub.owed[number]
+                sub.cancel(number)
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number], RESET, in_order=not debt.is_in_retry_topic)
         self._start(sub, topic, to)
@@ -514,7 +584,7 @@ class Model:
         if sub.unconfirmed and sub.start == "last" and not sub.online:
             sub.tolerate([message.number], AT_THE_START)
         else:
-            sub.owed[message.number] = debt = Debt(message)
+            sub.owed[message.number] = debt = Debt(message, fetched_after=self.now())
             if self.disturbed and sub.online:
                 self._lose_response(sub, [debt])
 
@@ -538,8 +608,6 @@ class Model:
             raise Violation("paused", f"{group} got {message}, which was sent while the group was paused")
         if now > sub.paused_at + RACE_S and sub.mode not in GRPC:
             raise Violation("paused", f"{group} started {message} while the group was paused")
-        if message.expires + RACE_S < sub.online_since:
-            raise Violation("expired", f"{group} got {message}, which expired before the member joined")
         self._touch(sub)
         debt = sub.owed.get(number)
         allowance = next((found for found in sub.tolerated.get(number, ()) if found.until > now), None)
@@ -547,6 +615,11 @@ class Model:
             if message.topic.deleted:
                 raise Violation("deleted", f"{group} got {message}, whose topic was deleted")
             raise Violation("duplicate" if number in sub.handled else "not owed", f"{group} got {message}")
+        if self._has_had_a_break(sub):
+            sub.busy_since = now
+        fetched_after = self._earliest_fetch(sub, debt if allowance is None else None)
+        if message.expires + RACE_S < fetched_after:
+            raise Violation("expired", f"{group} got {message}, which expired before it can have been fetched")
         if not sub.wants(message) and number not in sub.arriving:
             raise Violation("not subscribed", f"{group} got {message} of the lite topic {message.key}")
         if debt is not None and allowance is not None and now < sub.resetting_until and self._overtaken(sub, debt):
@@ -556,6 +629,7 @@ class Model:
             debt, allowance = None, copy  # a retry from before the reset. The original is still owed, and in order
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
+        sub.note_attempts(number, attempt - 1)
         if debt is None:
             sub.tolerated[number].remove(allowance)
             self.reached[allowance.tolerance.name] += 1
@@ -572,8 +646,32 @@ class Model:
         if debt is not None and (earlier := self._overtaken(sub, debt)):
             raise Violation("order", f"{group} got {message} before message {earlier.number} of the same key")
         self.reached["concurrent handlers"] += bool(sub.running)
-        sub.running.append(run := Run(sub, message, debt, attempt, allowance if debt is None else None))
+        run = Run(sub, message, debt, attempt, allowance if debt is None else None)
+        run.may_be_stale = allowance is not None and now < sub.resetting_until
+        sub.running.append(run)
         return run
+
+    def _earliest_fetch(self, sub: Subscription, debt: Debt | None) -> float:
+        """Return the earliest time at which a broker can have handed out a delivery that starts now.
+
+        `debt` is None if it may be a tolerated copy.
+        """
+        earliest = sub.online_since
+        if debt is not None:
+            earliest = max(earliest, debt.fetched_after)
+        if sub.mode in PUSH:  # it passes on what it has fetched, however late
+            return earliest
+        if sub.mode in GRPC:
+            return self.now()
+        taken_after = self._earliest_start(PREFETCH_S)  # a handler may wait until its start is reported
+        if sub.mode == "pop-ordered":  # the rest of a batch waits for the handlers before it
+            taken_after = min(taken_after, sub.busy_since - PREFETCH_S)
+        return max(earliest, taken_after)
+
+    def _has_had_a_break(self, sub: Subscription) -> bool:
+        """Return whether no handler runs, and none has ended so lately that the next of its batch may start now."""
+        ended_at = sub.outcomes[-1].at if sub.outcomes else -inf
+        return not sub.running and ended_at < self._earliest_start(PREFETCH_S)
 
     def _irregularity(self, sub: Subscription, debt: Debt, attempt: int) -> Violation | None:
         """Return why this cannot be the next delivery of a message that has only one copy."""
@@ -604,10 +702,20 @@ class Model:
         sub.running.remove(run)
         action = "ack"
         if run.debt is not None and sub.owed.get(number) is run.debt:
+            letters_before = len(sub.letters)
             action = self._handle(sub, run.debt, run.attempt, timed_out)
+            if len(sub.letters) > letters_before and self._may_have_no_effect(run):
+                sub.doubt_letter(number)
+        elif timed_out and run.attempt >= MAX_ATTEMPTS:
+            sub.spare_letters[number] += 1
         sub.finished_at[number] = self.now()
         sub.outcomes.append(Outcome(self.now(), number, action))
         return action
+
+    def _may_have_no_effect(self, run: Run) -> bool:
+        """Return whether a reset or a removal may end this delivery before its outcome is stored."""
+        may_be_removed = run.message.kept_until <= self.now() + self._burial_takes(run.sub)
+        return run.may_be_stale or may_be_removed
 
     def will_fail(self, run: Run) -> bool:
         """Return whether `end` would return "fail" now."""
@@ -652,6 +760,8 @@ class Model:
             debt.lowest = debt.highest = attempt + 1
             if sub.retry_delays and sub.mode not in GRPC and attempt < MAX_ATTEMPTS:
                 debt.not_before = self.now() + sub.retry_delays[attempt - 1]
+            if self._fetches_retry(sub, debt):
+                debt.fetched_after = self.now() + RETRY_S
             if attempt >= MAX_ATTEMPTS:
                 self.bury(sub, number)
                 if sub.mode in GRPC:
@@ -662,6 +772,12 @@ class Model:
             return "reject"
         del sub.owed[number]
         return "ack"
+
+    def _fetches_retry(self, sub: Subscription, debt: Debt) -> bool:
+        """Return whether a message that fails now must come from a broker again (docs/retries.md, "Local retries")."""
+        if sub.mode == "push":
+            return not self.disturbed and debt.message.kept_until == inf
+        return sub.mode not in PUSH
 
     def outcome_refused(self, group: str, number: int, error: str) -> None:
         """Check the refusal of an outcome. The delivery must have ended by a reset, a deletion or an earlier crash."""
@@ -685,18 +801,54 @@ class Model:
         """Return the lowest and the highest correct lag."""
         if sub.source in self.topics and not sub.reads(self.topics[sub.source]):  # its lite consumers are refused
             return 0, len(self.topics[sub.source].messages) + 2 * len(sub.tolerated)
-        if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # tolerated messages may be pending too
-            return 0, len(sub.owed) + 2 * len(sub.tolerated)
-        if sub.online:
-            return 0, len(self.pending(sub))
-        certain = [d for d in self.pending(sub) if self._visible(d.message) and not self.may_be_dead(d)]
-        return 0 if sub.unconfirmed else len(certain), len(sub.owed) + 2 * len(sub.tolerated) + sub.skipped
+        lowest = len(self.backlog(sub))
+        if not sub.online:
+            return lowest, len(sub.owed) + 2 * len(sub.tolerated) + sub.skipped
+        if len(sub.lite_topics) < len(LITE_TOPICS):  # tolerated messages may be pending too
+            return lowest, len(sub.owed) + 2 * len(sub.tolerated)
+        return lowest, len(self.pending(sub))
+
+    def backlog(self, sub: Subscription) -> set[int]:
+        """Return the messages that the group's lag must count: they are in a queue, in a handler or await a retry."""
+        if sub.unconfirmed:
+            return set()
+        alive = [debt.message for debt in self.pending(sub) if not self.may_be_dead(debt)]
+        return {message.number for message in alive if self._visible(message)}
+
+    def compare_lag(self, sub: Subscription, lag: int, backlog_before: set[int]) -> str:
+        """Describe how a lag differs from the model's, or return "". `backlog_before` is from before the request.
+
+        A lag may be too high until outcomes are stored. One that is too low while a member is online raises at once,
+        because a later request would find the backlog gone.
+        """
+        lowest, highest = self.lag(sub)
+        lowest = min(lowest, len(backlog_before & self.backlog(sub)))
+        if lowest <= lag <= highest:
+            if sub.online and 0 < lowest == highest:
+                self.reached["exact lags"] += 1
+            return ""
+        difference = f"{sub.group} has a lag of {lag}, not {lowest} to {highest}"
+        if sub.online and lag < lowest:
+            raise Violation("lag", difference)
+        return difference
 
     # Dead letters
 
     def bury(self, sub: Subscription, number: int) -> None:
         del sub.owed[number]
         sub.letters.append(number)
+        sub.buried_at[number] = self.now()
+
+    def _doubt_recent_letters(self, sub: Subscription, topic: Topic | None = None) -> None:
+        """Record an event that ends the deliveries of a topic, or of all, whose dead letters are not stored yet."""
+        since = self._earliest_start(self._burial_takes(sub))
+        for number, at in sub.buried_at.items():
+            if at > since and topic in (None, self.messages[number].topic):
+                sub.doubt_letter(number)
+
+    def _burial_takes(self, sub: Subscription) -> float:
+        """Return the longest time from a handler's end until its dead letter is stored, unless a machine fails."""
+        return RACE_S + (BURIAL_S if sub.mode in GRPC else 0)
 
     def may_be_dead(self, debt: Debt) -> bool:
         """Return whether lost deliveries may have used up the message's attempts."""
@@ -716,17 +868,19 @@ class Model:
                 self.bury(sub, number)
         want = Counter(sub.letters)
         for number in sorted(have | want):
-            message = self.messages[number]
-            if number in sub.tolerated or message.topic.deleted or self._optional(message):
-                continue
-            if have[number] != want[number]:
-                return f"{sub.group} has {have[number]} dead letters of {message}, not {want[number]}"
+            fewest = want[number] - sub.doubtful_letters[number]
+            most = want[number] + sub.spare_letters[number]
+            if not fewest <= have[number] <= most:
+                return f"{sub.group} has {have[number]} dead letters of {self.messages[number]}, not {want[number]}"
         return ""
 
     def redrive(self, group: str, number: int, to: str) -> None:
         sub, message = self.subscriptions[group], self.messages[number]
         if number in sub.letters:
             sub.letters.remove(number)
+            sub.doubtful_letters[number] = min(sub.doubtful_letters[number], sub.letters.count(number))
+        elif sub.spare_letters[number]:
+            sub.spare_letters[number] -= 1
         if number in sub.owed:  # there are two copies now
             sub.tolerate([number], SECOND_COPY)
         if to == "topic":
@@ -742,7 +896,7 @@ class Model:
         elif message.topic.deleted:
             sub.tolerate([number], REMOVED)
         else:
-            sub.owed[number] = Debt(message, 1, 1, in_order=False, redriven=True)
+            sub.owed[number] = Debt(message, 1, 1, in_order=False, redriven=True, fetched_after=self.now())
 
     def redrive_refused(self, sub: Subscription, message: Message) -> None:
         """Undo `redrive` for a message of a deleted topic."""
@@ -770,16 +924,23 @@ class Model:
         """A lost response times out as an attempt of a gRPC member, but not of one that uses trimq's client."""
         if sub.mode in GRPC:
             self._lose_attempts(sub, debts, len(sub.owed))
+            self._lose_attempts_of_copies(sub)
 
     def _lose_outcomes(self, sub: Subscription) -> None:
         """Tolerate a repeat of the deliveries whose outcomes a member that crashes now has not stored."""
         self._forget_delays(sub)
-        delay = RACE_S + (COMMIT_S if sub.mode in PUSH else 0)
-        since, (failed_at, recovered_at) = self.now() - delay, self._failure
-        if recovered_at > since:
-            since = min(since, failed_at - delay)
+        self._doubt_recent_letters(sub)
+        since = self._earliest_start(RACE_S + (COMMIT_S if sub.mode in PUSH else 0))
         lost = [outcome.number for outcome in sub.outcomes if outcome.at > since]
         sub.tolerate(lost, UNCOMMITTED if sub.mode in PUSH else UNCONFIRMED)
+
+    def _earliest_start(self, delay: float) -> float:
+        """Return when something that is unfinished now can have begun, if it takes `delay` unless a machine fails."""
+        failed_at, recovered_at = self._failure
+        since = self.now() - delay
+        if recovered_at > since:
+            return min(since, failed_at - delay)
+        return since
 
     def copied(self) -> None:
         """Record that the cluster was replaced by a copy, which has the offsets but no in-flight state."""
@@ -828,5 +989,9 @@ class Model:
         return min(message.expires, message.kept_until) <= self.now() + RACE_S
 
     def _held_for(self, sub: Subscription) -> float:
-        """Return how long a member may still deliver a message that it has prefetched."""
-        return inf if sub.mode in ("ordered", "broadcast") else 2.0 if sub.mode in ("push", "pop-ordered") else RACE_S
+        """Return how long a member may still deliver a message that it has fetched from a topic that is deleted."""
+        if sub.mode == "broadcast" and "*" in sub.source:  # no broker knows that it reads the topic
+            return PATTERN_CHECK_S + RACE_S
+        if sub.mode in (*PUSH, "pop-ordered"):
+            return NOTICE_S
+        return RACE_S

@@ -29,6 +29,7 @@ REQUIRED = (
     "clones",
     "retry delays",
     "priorities",
+    "exact lags",
 )
 """What a campaign of programs with workers must reach."""
 REQUIRED_OF_LITE = ("expired lite messages",)

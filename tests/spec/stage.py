@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,8 @@ PATIENCE_S = 70.0
 """Longer than a client's route refresh plus a rebalance, and longer than a crashed member's lock lasts."""
 RETRIES_S = 40.0
 """The longest total of a message's retry delays, which is that of the default policy."""
+FED_KINDS = ("plain", "logical", "priority")
+"""The kinds of topic that keep a message until it is read, and need no key."""
 
 
 def encode(message: Message, **more: Any) -> trimq.Message:
@@ -123,12 +126,12 @@ class Stage:
 
     # Messages for one group
 
-    def can_feed(self, sub: Subscription) -> bool:
+    def can_feed(self, sub: Subscription, kinds: tuple[str, ...] = FED_KINDS) -> bool:
         """Return whether a message that is sent to the group's topic now is certain to be owed to it."""
         topic = self.model.topics.get(sub.source)
         if topic is None or topic.name in self.model.revoked or sub.unconfirmed:
             return False
-        return topic.kind in ("plain", "logical", "priority") and sub.reads(topic)
+        return topic.kind in kinds and sub.reads(topic)
 
     async def feed(self, sub: Subscription, queue: trimq.Queue | None = None, **fields: Any) -> Message:
         """Send a message that passes the group's filter."""
@@ -167,6 +170,19 @@ class Stage:
 
     def all_members(self, sub: Subscription) -> list[Member]:
         return [self.members[sub.group], *self.colleagues.get(sub.group, ())] if sub.online else []
+
+    @contextmanager
+    def stalled(self, sub: Subscription) -> Iterator[None]:
+        """Keep the group's handlers from starting. The block must be much shorter than a lease."""
+        members, over = self.all_members(sub), trio.Event()
+        for member in members:
+            member.stalled_until = over
+        try:
+            yield
+        finally:
+            for member in members:
+                member.stalled_until = None
+            over.set()
 
     def poisoned(self, sub: Subscription) -> list[Worker]:
         """Return the workers that run a message which kills them."""
@@ -243,6 +259,14 @@ class Stage:
             if message.hangs or (sub.retry_delays and message.handling.startswith("fail")):
                 seconds += RETRIES_S
         return seconds
+
+    async def lag_difference(self, sub: Subscription) -> str:
+        admin = (await self.operator()).admin
+        for member in self.all_members(sub):
+            await member.commit()
+        backlog_before = self.model.backlog(sub)
+        lag = await admin.lag(sub.group)
+        return self.model.compare_lag(sub, lag.messages, backlog_before)
 
     async def letters_difference(self, sub: Subscription) -> str:
         async with self.deployment.connect() as mq, mq.admin.dead_letters(sub.group) as letters:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -29,6 +30,7 @@ from tests.spec.model import (
     GRPC,
     LITE,
     LITE_TOPICS,
+    RACE_S,
     RETENTION_S,
     TIMER_LAG_S,
     Message,
@@ -36,7 +38,7 @@ from tests.spec.model import (
     Topic,
     Violation,
 )
-from tests.spec.stage import GROUPS, TOPICS, Stage, encode
+from tests.spec.stage import FED_KINDS, GROUPS, TOPICS, Stage, encode
 from trimq import outbox
 from trimq.errors import SendUnknown, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -145,9 +147,7 @@ class CreateTopic(Step):
 @step(0.7)
 class DeleteTopic(OnTopic):
     async def run(self, stage: Stage) -> None:
-        doomed = stage.model.topics[self.topic]
-        for message in doomed.messages:
-            message.kept_until = trio.current_time()
+        stage.model.begin_deletion(self.topic)
         await stage.run("admin", "deleteTopic", "-t", self.topic, "--yes")
         stage.model.delete_topic(self.topic)
         stage.ever_deleted.add(self.topic)
@@ -904,15 +904,11 @@ class Settle(Step):
 
 @step(4)
 class CheckLag(OnGroup):
-    async def run(self, stage: Stage) -> None:
-        sub, admin = stage.model.subscriptions[self.group], (await stage.operator()).admin
+    """Compare the lag. A group that is online and has nothing to do then gets a backlog, whose size is known."""
 
-        async def difference() -> str:
-            for member in stage.all_members(sub):
-                await member.commit()
-            lag = (await admin.lag(self.group)).messages
-            lowest, highest = stage.model.lag(sub)
-            return "" if lowest <= lag <= highest else f"{self.group} has a lag of {lag}, not {lowest} to {highest}"
+    async def run(self, stage: Stage) -> None:
+        sub = stage.model.subscriptions[self.group]
+        difference = partial(stage.lag_difference, sub)
 
         async def while_working() -> str:
             return await difference() if any(sub.wants(debt.message) for debt in stage.model.pending(sub)) else ""
@@ -920,6 +916,25 @@ class CheckLag(OnGroup):
         if sub.online:
             await stage.eventually("lag", while_working, stage.patience(sub))
         await stage.eventually("lag", difference, 70 if sub.online else 3)
+        if sub.online and self._is_idle(stage, sub) and stage.can_feed(sub, (*FED_KINDS, "lite")):
+            await self._check_backlog(stage, sub)
+
+    def _is_idle(self, stage: Stage, sub: Subscription) -> bool:
+        now = trio.current_time()
+        has_delayed = any(message.visible_by >= now for message in stage.model.messages.values())
+        return stage.model.lag(sub) == (0, 0) and not sub.running and not has_delayed
+
+    async def _check_backlog(self, stage: Stage, sub: Subscription) -> None:
+        """Compare the lag while two messages are unfinished, and again while the first waits for its retry."""
+        difference = partial(stage.lag_difference, sub)
+        key = "k1" if stage.model.topics[sub.source].kind == "lite" else None
+        with stage.stalled(sub):
+            await stage.feed(sub, key=key, handling="fail once")
+            await stage.feed(sub, key=key)
+            await trio.sleep(RACE_S)
+            await stage.eventually("lag", difference, 0)
+        await trio.sleep(2 * RACE_S)
+        await stage.eventually("lag", difference, 2 * RACE_S)
 
 
 @step(0)

@@ -443,6 +443,20 @@ def test_a_message_without_a_key_avoids_the_removed_group_of_a_formerly_compacte
     )
 
 
+def test_an_ordered_pop_worker_runs_a_message_that_expires_in_its_batch():
+    backlog = SendSlow(), Send(ttl=1)
+    worker = StartWorker(mode="pop-ordered")
+    check(CreateTopic(only_on="broker-a"), worker, Leave(), *backlog, worker, Wait(seconds=8))
+
+
+@pytest.mark.parametrize(("group", "source"), [("billing", "eu_orders"), ("screens", "eu_orders"), ("screens", "eu_*")])
+def test_an_ordered_or_broadcast_worker_gives_up_the_backlog_of_a_deleted_topic(group, source):
+    worker = StartWorker(group=group, mode="ordered", source=source, concurrency=1)
+    backlog = [SendSlow(topic="eu_orders", takes=0.3)] * 20
+    deletion = DeleteTopic(topic="eu_orders")
+    check(CreateTopic(topic="eu_orders"), worker, Wait(seconds=2.2), *backlog, deletion, Wait(seconds=8))
+
+
 def test_a_release_just_after_a_groups_first_pop_keeps_the_order():
     check(
         Join(group="billing_orders", mode="pop", source="eu_*", start="last"),

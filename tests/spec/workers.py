@@ -99,6 +99,7 @@ class Worker(LibraryMember):
             raise_for(action, self._sub)
 
     async def _take_time(self, message: trimq.Received) -> str:
+        await self._wait_while_stalled()
         if not message.body or self._crashed:  # a tombstone, or a crashed process whose tasks are still ending
             return "ack"
         text = message.properties.get("text", "")
