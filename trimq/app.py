@@ -149,8 +149,8 @@ class _Monitor(Protocol):
         """Keep checking that right."""
 
 
-_sending: ContextVar[tuple[Run, ...]] = ContextVar("sending", default=())
-"""The runs of the `sending` blocks that the current task is in."""
+_own_runs: ContextVar[tuple[Run, ...]] = ContextVar("own_runs", default=())
+"""The runs whose blocks the current task is in, as a handler is in that of its worker."""
 
 
 class App:
@@ -211,7 +211,7 @@ class App:
     def _current_run(self) -> Run:
         """Return the best run in this thread, or else of all.
 
-        The best is that of the caller's own `sending` block. Then come the latest that handles messages, and the oldest
+        The best is that of the caller's own block. Then come the latest that handles messages, and the oldest
         that only sends, because a later block is likely to end sooner.
         """
         if len(runs := [*self._runs]) == 1:
@@ -225,7 +225,7 @@ class App:
 
     def _lasting_runs(self) -> list[Run]:
         """Return the runs that do not end under the caller, as another task's `sending` block may."""
-        own = [run for run in reversed(_sending.get()) if run in self._runs]
+        own = [run for run in reversed(_own_runs.get()) if run in self._runs]
         return own + [run for run in reversed(self._runs) if not run.only_sends]
 
     async def _with_client(self, work: Callable[[Client], Awaitable[T]]) -> T:
@@ -432,12 +432,11 @@ class App:
     async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[Run]:
         async with connect(namesrv or self.namesrv, **self._connection) as client, open_portal() as portal:
             self._runs.append(run := Run(client, Portal(portal), threading.get_ident(), only_sends))
-            if only_sends:
-                _sending.set((*_sending.get(), run))
+            _own_runs.set((*_own_runs.get(), run))
             try:
                 yield run
             finally:
-                _sending.set(tuple(each for each in _sending.get() if each is not run))
+                _own_runs.set(tuple(each for each in _own_runs.get() if each is not run))
                 self._runs.remove(run)
 
     @asynccontextmanager

@@ -16,8 +16,9 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextvars import ContextVar
 from functools import cached_property
-from typing import TYPE_CHECKING, Unpack
+from typing import TYPE_CHECKING, Protocol, Unpack
 
 from trimq.client.connection import Instance, open_instance
 from trimq.client.lite_consumer import LiteConsumer, open_lite_consumer
@@ -52,6 +53,20 @@ __all__ = ["Client", "connect", "default_namesrv", "open_client"]
 NAMESRV_ADDR = "NAMESRV_ADDR"
 """RocketMQ's environment variable for name server addresses."""
 DEFAULT_NAMESRV = "127.0.0.1:9876"
+
+
+class SimulatedHost(Protocol):
+    """A machine of `trimq.sim`, whose clients all connect to the simulated cluster."""
+
+    def runs_caller(self) -> bool:
+        """Return False in a real thread or event loop that has only inherited the simulation's context."""
+
+    def open_client(
+        self, *, client_id: str | None, default_timeout: float, trace: bool | str, credentials: Credentials | None
+    ) -> AbstractAsyncContextManager[Client]: ...
+
+
+SIMULATED_HOST: ContextVar[SimulatedHost | None] = ContextVar("SIMULATED_HOST", default=None)
 
 
 class Client:
@@ -255,7 +270,8 @@ def connect(
         async with trimq.connect("127.0.0.1:9876") as mq:
             await mq.send("orders", {"id": 42})
 
-    Connections are opened on first use, and closed when the block exits.
+    Connections are opened on first use, and closed when the block exits. In `trimq.sim`, the client connects to the
+    simulated cluster, whatever `namesrv` and `tls` are.
 
     Args:
         namesrv: The name server's `host:port`, or several of them, as a sequence or separated by `;`. Defaults to
@@ -270,6 +286,13 @@ def connect(
         tls: Use TLS, and verify the servers against this CA file, against the system's CAs (True), or with this
             `ssl.SSLContext`. Defaults to `TRIMQ_CA` from the environment, or else plain text.
     """
+    credentials = credentials_of(user, secret, os.environ)
+    host = SIMULATED_HOST.get()
+    if host is not None and host.runs_caller():
+        opening = host.open_client(
+            client_id=client_id, default_timeout=default_timeout, trace=trace, credentials=credentials
+        )
+        return AsyncBlock(opening, "trimq.connect", "mq")
     rng = random.Random()
     if client_id is None:
         client_id = f"{socket.gethostname()}@{os.getpid()}#{rng.getrandbits(48):012x}"
@@ -281,7 +304,7 @@ def connect(
         client_id=client_id,
         default_timeout=default_timeout,
         trace=trace,
-        credentials=credentials_of(user, secret, os.environ),
+        credentials=credentials,
         tls=tls_of(tls, os.environ),
     )
     return AsyncBlock(opening, "trimq.connect", "mq")

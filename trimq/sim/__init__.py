@@ -21,5 +21,6 @@ Trio's scheduler, so use it only in tests.
 import trimq.servers  # noqa: F401  # must come first: the modules below import the servers
 from trimq.sim.cluster import SimNode, SimSettings, Simulation, run_simulation, simulate
 from trimq.sim.deterministic import Trace
+from trimq.sim.process import SimProcess
 
-__all__ = ["SimNode", "SimSettings", "Simulation", "Trace", "run_simulation", "simulate"]
+__all__ = ["SimNode", "SimProcess", "SimSettings", "Simulation", "Trace", "run_simulation", "simulate"]

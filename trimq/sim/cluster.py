@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import trio
 
@@ -31,13 +31,14 @@ from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_path
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from raft.hard_state import BLOCK_BYTES, FILE_BYTES, Peers, StoredState, _decode
-from trimq.client.client import Client, open_client
+from trimq.client.client import SIMULATED_HOST, Client, open_client
 from trimq.client.model import Message
 from trimq.errors import first_cause
 from trimq.message.ids import ID_SOURCE, IdSource
 from trimq.sim.deterministic import HOST, Trace, VirtualClock, run_deterministic, wait_s
 from trimq.sim.handlers import DeliveryRun, Handler
 from trimq.sim.net import HostNetwork, SimNetwork
+from trimq.sim.process import ClientHost, SimProcess
 
 __all__ = [
     "CLIENT_IP",
@@ -50,6 +51,8 @@ __all__ = [
     "run_simulation",
     "simulate",
 ]
+
+T = TypeVar("T")
 
 HARD_STATE = "hard-state"
 _CRC_AT = 60
@@ -157,7 +160,9 @@ class SimDisk(MemoryFileSystem):
 
 START_MS = 1_700_000_000_000
 NAMESRV_IP = "10.0.1.1"
-NAMESRV = f"{NAMESRV_IP}:9876"
+NAMESRV_PORT = 9876
+NAMESRV = f"{NAMESRV_IP}:{NAMESRV_PORT}"
+"""The address of the first name server."""
 CLIENT_IP = "10.0.2.1"
 PEER_PORT = 40911
 CLIENT_PORT = 10911
@@ -174,6 +179,7 @@ class SimSettings:
 
     nodes: int = 3
     groups: int = 1
+    name_servers: int = 1
     latency_ms: float = 0.5
     jitter_ms: float = 0.5
     disk_ms: float = 0.5
@@ -331,7 +337,7 @@ class SimNode:
         )
         try:
             with self._scope:
-                async with open_broker([self.config(group) for group in sim.groups], env) as broker:
+                async with open_broker(self.configs(), env) as broker:
                     self.broker = broker
                     await trio.sleep_forever()
         except Exception as error:
@@ -361,6 +367,10 @@ class SimNode:
             finally:
                 disk.write_nursery = None
 
+    def configs(self) -> list[BrokerConfig]:
+        """Return the configurations with which its process starts."""
+        return [self.config(group) for group in self.sim.groups]
+
     def config(self, group: str) -> BrokerConfig:
         """Return the configuration of this node's replica of `group`."""
         at = self.sim.groups.index(group)
@@ -377,7 +387,7 @@ class SimNode:
             listen_port=CLIENT_PORT + 20 * at,
             bind_address=self.ip,
             broker_ip=self.ip,
-            namesrv=(NAMESRV,),
+            namesrv=self.sim.name_servers,
             store_dir=group,
             segment_bytes=settings.segment_bytes,
             reserved_s=settings.retention_s,
@@ -406,30 +416,35 @@ class Simulation:
             jitter_ms=settings.jitter_ms,
         )
         self.nodes = [SimNode(self, n) for n in range(settings.nodes)]
+        self.processes: list[SimProcess[Any]] = []
+        """The application's processes, including those that have exited."""
         self.failures: list[str] = []
         rates = settings.rates or (1.0,) * settings.nodes
         clock.rates.update({node.name: rate for node, rate in zip(self.nodes, rates, strict=True) if rate != 1.0})
         self._clients: HostNetwork | None = None
         self._client_count = 0
-        self._name_server = trio.CancelScope()
+        self.name_server_ips = [f"10.0.1.{n + 1}" for n in range(settings.name_servers)]
+        self.name_servers = tuple(f"{ip}:{NAMESRV_PORT}" for ip in self.name_server_ips)
+        self._name_server_scopes: dict[str, trio.CancelScope] = {}
 
     async def start(self) -> None:
-        """Boot the name server and all nodes."""
-        await self.nursery.start(self._serve_names)
+        """Boot the name servers and all nodes."""
+        for ip in self.name_server_ips:
+            await self.nursery.start(self._serve_names, ip)
         for node in self.nodes:
             await node.start()
 
-    async def _serve_names(self, task_status: trio.TaskStatus[int]) -> None:
-        with trio.CancelScope() as self._name_server:
-            config = NamesrvConfig(bind_address=NAMESRV_IP)
-            await serve_namesrv(config, self.net.boot(NAMESRV_IP), task_status=task_status)
+    async def _serve_names(self, ip: str, task_status: trio.TaskStatus[int]) -> None:
+        with trio.CancelScope() as self._name_server_scopes[ip]:
+            await serve_namesrv(NamesrvConfig(bind_address=ip), self.net.boot(ip), task_status=task_status)
 
-    async def restart_name_server(self) -> None:
-        """Kill the name server, and start it again with empty tables."""
-        self.net.kill(NAMESRV_IP, dark=False)
-        self._name_server.cancel()
+    async def restart_name_server(self, number: int = 0) -> None:
+        """Kill a name server, and start it again with empty tables."""
+        ip = self.name_server_ips[number]
+        self.net.kill(ip, dark=False)
+        self._name_server_scopes[ip].cancel()
         await trio.sleep(0.2)
-        await self.nursery.start(self._serve_names)
+        await self.nursery.start(self._serve_names, ip)
 
     def dying(self, node: SimNode) -> None:
         """Hook called when a node is killed, before any of its state changes. Does nothing by default."""
@@ -445,7 +460,7 @@ class Simulation:
         number = self._client_count
         self._client_count += 1
         return open_client(
-            NAMESRV,
+            self.name_servers,
             self.clients(),
             SimClock(),
             random.Random(f"{self.seed}/client/{number}"),
@@ -457,7 +472,24 @@ class Simulation:
         """Boot a separate host that can be killed, and return its address and a client on it."""
         host = f"10.0.3.{number}"
         rng = random.Random(f"{self.seed}/worker/{number}")
-        return host, open_client(NAMESRV, self.net.boot(host), SimClock(), rng, client_id=f"worker-{number}")
+        return host, open_client(self.name_servers, self.net.boot(host), SimClock(), rng, client_id=f"worker-{number}")
+
+    async def spawn(self, block: Callable[[], AbstractAsyncContextManager[T]]) -> SimProcess[T]:
+        """Start a process that stays in `async with block()` until it is stopped or killed, as in `spawn(app.open)`.
+
+        Returns once the block has been entered, or raises its error. The process has a host of its own, from which
+        `trimq.connect` and an `App` connect. Plain `def` handlers run in place, so they cannot use the blocking API.
+        """
+        subnet, number = divmod(len(self.processes), 250)
+        ip = f"10.1.{subnet}.{number + 1}"
+        self.net.copy_partitions(CLIENT_IP, to=ip)
+        process = SimProcess[T](self._client_host(self.net.boot(ip)), self.net)
+        self.processes.append(process)
+        await self.nursery.start(process._run, block)
+        return process
+
+    def _client_host(self, network: HostNetwork) -> ClientHost:
+        return ClientHost(network, self.name_servers, self.clock, SimClock(), self.seed)
 
     def leader(self, group: str) -> SimNode | None:
         """Return the node that is the ready leader of `group` in the highest term, or None."""
@@ -503,13 +535,17 @@ class Simulation:
     def isolate(self, node: SimNode, *, from_clients: bool = True) -> None:
         """Partition `node` from the other nodes and, by default, from the clients, until `heal` is called."""
         others = [other.ip for other in self.nodes if other is not node]
-        for other in (*others, CLIENT_IP) if from_clients else others:
+        if from_clients:
+            others += [CLIENT_IP, *(process.ip for process in self.processes)]
+        for other in others:
             self.net.partition(node.ip, other)
             self.net.partition(other, node.ip)
 
     async def heal(self) -> None:
-        """Clear all network and disk faults, resume paused nodes and restart killed ones."""
+        """Clear all network and disk faults, resume paused nodes and processes, and restart killed nodes."""
         self.net.heal()
+        for process in self.processes:
+            process.resume()
         for node in self.nodes:
             node.resume()
             for disk in node.disks.values():
@@ -546,11 +582,12 @@ def run_simulation(
                 await sim.start()
                 if not await sim.until(partial(_all_lead, sim), READY_WITHIN_S):
                     raise trio.TooSlowError("the cluster did not become ready")
+                SIMULATED_HOST.set(sim._client_host(sim.clients()))
                 try:
                     await scenario(sim)
                 finally:  # a paused process could not be cancelled
-                    for node in sim.nodes:
-                        node.resume()
+                    for process in (*sim.nodes, *sim.processes):
+                        process.resume()
                 nursery.cancel_scope.cancel()
 
     run_deterministic(main, seed)

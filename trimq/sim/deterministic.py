@@ -24,18 +24,22 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Any
 
+import anyio.to_thread
+import sniffio
 import trio
 import trio._core._run as trio_run  # private API, used only in this module
 
 import raft.node
 
-__all__ = ["HOST", "Trace", "VirtualClock", "run_deterministic", "wait_s"]
+__all__ = ["HOST", "THREADS_IN_PLACE", "Trace", "VirtualClock", "run_deterministic", "wait_s"]
 
 HOST: ContextVar[str] = ContextVar("HOST", default="")
 """The host that a task runs on. Tasks with the default, "", are never paused."""
+THREADS_IN_PLACE: ContextVar[bool] = ContextVar("THREADS_IN_PLACE", default=False)
+"""Whether a function that is passed to AnyIO's worker threads runs in its task instead, while time stands still."""
 
 
 class Trace:
@@ -102,6 +106,10 @@ class VirtualClock(trio.abc.Clock):
 
     def resume(self, host: str) -> None:
         self.runq.resume(host)
+
+    def runs_caller(self) -> bool:
+        """Return whether the caller is a task of this run, and not of an asyncio loop inside one."""
+        return _inside(self) and sniffio.current_async_library() == "trio"
 
     def rate(self) -> float:
         """Return the clock speed of the calling task's host."""
@@ -224,6 +232,19 @@ def _sleepers(clock: VirtualClock) -> dict[str, Any]:
     return {"current_time": current_time, "sleep": sleep, "sleep_until": sleep_until}
 
 
+def _threads(clock: VirtualClock) -> dict[str, Any]:
+    """Return a replacement for `anyio.to_thread.run_sync` that honours `THREADS_IN_PLACE`."""
+    their_run_sync = anyio.to_thread.run_sync
+
+    async def run_sync(function: Callable[..., object], *arguments: object, **options: Any) -> object:
+        if not (THREADS_IN_PLACE.get() and clock.runs_caller()):
+            return await their_run_sync(function, *arguments, **options)
+        await trio.lowlevel.checkpoint()
+        return copy_context().run(function, *arguments)
+
+    return {"run_sync": run_sync}
+
+
 class _NoPolling:
     """Wrapper that skips most polls of Trio's I/O manager. The remaining ones pick up signals such as Ctrl-C."""
 
@@ -258,6 +279,7 @@ def _patched(seed: int, clock: VirtualClock) -> Iterator[None]:
             },
         ),
         (vars(trio), _sleepers(clock)),
+        (vars(anyio.to_thread), _threads(clock)),
     ]
     saved = [(where, {name: where[name] for name in names}) for where, names in patches]
     for where, names in patches:

@@ -253,6 +253,11 @@ class SimNetwork:
 
     cut = partition  # earlier name
 
+    def copy_partitions(self, host: str, to: str) -> None:
+        """Cut `to` off from the hosts that `host` is cut off from."""
+        self._partitions |= {(to, target) for source, target in self._partitions if source == host}
+        self._partitions |= {(source, to) for source, target in self._partitions if target == host}
+
     def heal_links(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Clear the partitions, extra latency and bandwidth limits of these (source, target) links."""
         for pair in pairs:

@@ -1,0 +1,122 @@
+"""The application's side of a simulation: the hosts from which `trimq.connect` connects, and processes that can die."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Generic, TypeVar
+
+import trio
+
+from trimq.client.client import SIMULATED_HOST, Client, open_client
+from trimq.env import Clock
+from trimq.sim.deterministic import HOST, THREADS_IN_PLACE, VirtualClock
+from trimq.sim.net import HostNetwork, SimNetwork
+from trimq.wire.signature import Credentials
+
+__all__ = ["ClientHost", "SimProcess"]
+
+T = TypeVar("T")
+
+
+class ClientHost:
+    """A simulated machine that runs clients. It implements `trimq.client.client.SimulatedHost`."""
+
+    def __init__(
+        self, network: HostNetwork, namesrv: Sequence[str], clock: VirtualClock, wall: Clock, seed: object
+    ) -> None:
+        self.ip = network.host
+        self._network = network
+        self._namesrv = namesrv
+        self._clock = clock
+        self._wall = wall
+        self._seed = seed
+        self._clients = 0
+
+    def runs_caller(self) -> bool:
+        return self._clock.runs_caller()
+
+    def open_client(
+        self, *, client_id: str | None, default_timeout: float, trace: bool | str, credentials: Credentials | None
+    ) -> AbstractAsyncContextManager[Client]:
+        self._clients += 1
+        name = f"{self.ip}@{self._clients}"
+        return open_client(
+            self._namesrv,
+            self._network,
+            self._wall,
+            random.Random(f"{self._seed}/{name}"),
+            client_id=client_id or name,
+            default_timeout=default_timeout,
+            trace=trace,
+            credentials=credentials,
+        )
+
+
+class SimProcess(Generic[T]):
+    """A process of the application, on a host of its own. `Simulation.spawn` creates it."""
+
+    value: T
+    """What its block has yielded."""
+
+    def __init__(self, host: ClientHost, net: SimNetwork) -> None:
+        self.ip = host.ip
+        self.up = True
+        """False once it has exited or was killed."""
+        self._host = host
+        self._net = net
+        self._scope = trio.CancelScope()
+        self._stopping = trio.Event()
+        self._exited = trio.Event()
+
+    async def stop(self) -> None:
+        """Leave the block, as an `App` does at SIGTERM, and wait until the process has exited."""
+        self._stopping.set()
+        await self._exited.wait()
+
+    async def kill(self, *, power: bool = False) -> None:
+        """Kill the process, which then sends nothing more. A handler may kill its own.
+
+        With `power`, the brokers see silence instead of a connection reset. The process's tasks are cancelled, so
+        their `finally` blocks run, unlike in a real crash.
+        """
+        self._exit(dark=power)
+        self._scope.cancel()
+        self.resume()  # SIGKILL also kills a stopped process
+        await trio.lowlevel.checkpoint()
+
+    def pause(self) -> None:
+        """Freeze the process, as SIGSTOP does. Its connections stay open."""
+        self._net.clock.pause(self.ip)
+
+    def resume(self) -> None:
+        """Resume a paused process, as SIGCONT does."""
+        self._net.clock.resume(self.ip)
+
+    async def _run(
+        self, block: Callable[[], AbstractAsyncContextManager[T]], task_status: trio.TaskStatus[None]
+    ) -> None:
+        HOST.set(self.ip)
+        SIMULATED_HOST.set(self._host)
+        THREADS_IN_PLACE.set(True)
+        has_started = False
+        try:
+            with self._scope:
+                async with block() as self.value:
+                    has_started = True
+                    task_status.started()
+                    await self._stopping.wait()
+        except Exception:
+            if self.up:  # errors in a killed process are expected
+                raise
+        finally:
+            self._exit(dark=False)
+        if not has_started:  # a handler has killed it before its block was entered
+            task_status.started()
+
+    def _exit(self, *, dark: bool) -> None:
+        if self.up:
+            self.up = False
+            self._net.kill(self.ip, dark=dark)
+            self._exited.set()
