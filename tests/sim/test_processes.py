@@ -20,6 +20,7 @@ def shop(calls, **options):
     async def bill(order: int) -> int:
         calls.append(order)
         await trio.sleep(3)
+        calls.append("done")
         return order * 2
 
     return app, bill
@@ -39,7 +40,7 @@ async def test_the_job_of_a_killed_worker_runs_again_and_that_of_a_stopped_one_d
             successor = await sim.spawn(app.open)
             assert await job.result() == order * 2
             await successor.stop()
-    assert calls == [1, 1, 2]
+    assert calls == [1, 1, "done", 2, "done"]
 
 
 @simulate(seeds=1, settings=ONE_NODE)

@@ -483,7 +483,7 @@ class Simulation:
         subnet, number = divmod(len(self.processes), 250)
         ip = f"10.1.{subnet}.{number + 1}"
         self.net.copy_partitions(CLIENT_IP, to=ip)
-        process = SimProcess[T](self._client_host(self.net.boot(ip)), self.net)
+        process = SimProcess[T](self._client_host(self.net.boot(ip)), self.net, self.nursery)
         self.processes.append(process)
         await self.nursery.start(process._run, block)
         return process

@@ -34,7 +34,7 @@ import trio._core._run as trio_run  # private API, used only in this module
 
 import raft.node
 
-__all__ = ["HOST", "THREADS_IN_PLACE", "Trace", "VirtualClock", "run_deterministic", "wait_s"]
+__all__ = ["HOST", "THREADS_IN_PLACE", "Trace", "VirtualClock", "drop_shields", "run_deterministic", "wait_s"]
 
 HOST: ContextVar[str] = ContextVar("HOST", default="")
 """The host that a task runs on. Tasks with the default, "", are never paused."""
@@ -243,6 +243,17 @@ def _threads(clock: VirtualClock) -> dict[str, Any]:
         return copy_context().run(function, *arguments)
 
     return {"run_sync": run_sync}
+
+
+def drop_shields(task: trio.lowlevel.Task, within: trio.CancelScope) -> None:
+    """Let the cancellation of a scope that `task` is in reach the task and all its descendants."""
+    status = task._cancel_status
+    while status is not None and status._scope is not within:
+        status._scope.shield = False
+        status = status.parent
+    for nursery in task.child_nurseries:
+        for child in nursery.child_tasks:
+            drop_shields(child, within)
 
 
 class _NoPolling:

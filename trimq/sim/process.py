@@ -11,7 +11,7 @@ import trio
 
 from trimq.client.client import SIMULATED_HOST, Client, open_client
 from trimq.env import Clock
-from trimq.sim.deterministic import HOST, THREADS_IN_PLACE, VirtualClock
+from trimq.sim.deterministic import HOST, THREADS_IN_PLACE, VirtualClock, drop_shields
 from trimq.sim.net import HostNetwork, SimNetwork
 from trimq.wire.signature import Credentials
 
@@ -60,20 +60,22 @@ class SimProcess(Generic[T]):
     value: T
     """What its block has yielded."""
 
-    def __init__(self, host: ClientHost, net: SimNetwork) -> None:
+    def __init__(self, host: ClientHost, net: SimNetwork, nursery: trio.Nursery) -> None:
         self.ip = host.ip
         self.up = True
         """False once it has exited or was killed."""
         self._host = host
         self._net = net
+        self._nursery = nursery
+        self._task: trio.lowlevel.Task
         self._scope = trio.CancelScope()
         self._stopping = trio.Event()
-        self._exited = trio.Event()
+        self._ended = trio.Event()
 
     async def stop(self) -> None:
         """Leave the block, as an `App` does at SIGTERM, and wait until the process has exited."""
         self._stopping.set()
-        await self._exited.wait()
+        await self._ended.wait()
 
     async def kill(self, *, power: bool = False) -> None:
         """Kill the process, which then sends nothing more. A handler may kill its own.
@@ -81,10 +83,12 @@ class SimProcess(Generic[T]):
         With `power`, the brokers see silence instead of a connection reset. The process's tasks are cancelled, so
         their `finally` blocks run, unlike in a real crash.
         """
-        self._exit(dark=power)
-        self._scope.cancel()
-        self.resume()  # SIGKILL also kills a stopped process
-        await trio.lowlevel.checkpoint()
+        if self.up:
+            self._exit(dark=power)
+            self._scope.cancel()
+            self._nursery.start_soon(self._end_without_grace)  # the caller may be one of its tasks
+            self.resume()  # SIGKILL also kills a stopped process
+        await self._ended.wait()
 
     def pause(self) -> None:
         """Freeze the process, as SIGSTOP does. Its connections stay open."""
@@ -97,6 +101,7 @@ class SimProcess(Generic[T]):
     async def _run(
         self, block: Callable[[], AbstractAsyncContextManager[T]], task_status: trio.TaskStatus[None]
     ) -> None:
+        self._task = trio.lowlevel.current_task()
         HOST.set(self.ip)
         SIMULATED_HOST.set(self._host)
         THREADS_IN_PLACE.set(True)
@@ -112,11 +117,17 @@ class SimProcess(Generic[T]):
                 raise
         finally:
             self._exit(dark=False)
+            self._ended.set()
         if not has_started:  # a handler has killed it before its block was entered
             task_status.started()
+
+    async def _end_without_grace(self) -> None:
+        """A cancelled `App` would give its jobs time to finish, and its consumers time to commit."""
+        while not self._ended.is_set():
+            drop_shields(self._task, within=self._scope)
+            await trio.sleep(1e-6)
 
     def _exit(self, *, dark: bool) -> None:
         if self.up:
             self.up = False
             self._net.kill(self.ip, dark=dark)
-            self._exited.set()
