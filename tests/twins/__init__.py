@@ -1,0 +1,1 @@
+"""Twin runs: one random program, run undisturbed and with failures. See docs/simulation.md."""

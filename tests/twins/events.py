@@ -1,0 +1,386 @@
+"""What happens to the disturbed twin. `excuses.py` says what each event may change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import ClassVar
+
+import trio
+
+from tests.twins import sending
+from tests.twins.cluster import ELECTION_MS, SEGMENT_BYTES, Machine
+from tests.twins.journal import Occurrence
+from tests.twins.program import LEVEL, Program, Step, one_of
+from tests.twins.stage import Stage
+from trimq import Message, Queue
+from trimq.backup.restore import restore
+from trimq.backup.save import save
+from trimq.sim.deterministic import THREADS_IN_PLACE
+
+EVENTS: dict[type[Event], float] = {}
+"""The weight with which each kind of event is drawn."""
+
+
+def event(weight: float) -> Callable[[type[Event]], type[Event]]:
+    def register(kind: type[Event]) -> type[Event]:
+        EVENTS[kind] = weight
+        return kind
+
+    return register
+
+
+class Event(Step):
+    after_s: float = one_of(0, 0, 0.002, 0.005, 0.02, 0.1, 0.5, 2, 6)
+    """The time from the start of the next action."""
+
+    lock: ClassVar[str] = ""
+    """Events that name the same lock happen one after the other."""
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        raise NotImplementedError
+
+
+# Brokers
+
+
+class BrokerEvent(Event):
+    lock = "brokers"  # otherwise two short outages could make a long one
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        await stage.cluster.wait_until_led()
+        await self.disturb(stage, occurrence)
+        await stage.cluster.wait_until_whole()
+
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        raise NotImplementedError
+
+
+class GroupEvent(BrokerEvent):
+    group: int = one_of(0, 1, 2)
+
+    def fits(self, program: Program) -> bool:
+        return self.group < program.layout.groups
+
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        occurrence.groups.append(stage.cluster.group(self.group))
+        await self.strike(stage, stage.cluster.leader(occurrence.groups[0]))
+
+    async def strike(self, stage: Stage, leader: Machine) -> None:
+        raise NotImplementedError
+
+
+@event(weight=12)
+class LoseLeader(GroupEvent):
+    """Raft elects another."""
+
+    how: str = one_of("kill", "power", "freeze", "isolate", "isolate from followers")
+    seconds: float = one_of(1, 6, 25)
+
+    def fits(self, program: Program) -> bool:
+        return super().fits(program) and program.layout.replication == "raft"
+
+    async def strike(self, stage: Stage, leader: Machine) -> None:
+        cluster, links = stage.cluster, []
+        followers = [each.ip for each in cluster.machines[leader.group] if each is not leader]
+        if self.how == "freeze":
+            leader.pause()
+        elif self.how == "isolate":
+            links = cluster.cut([leader.ip], [*followers, *stage.sim.name_server_ips, *cluster.client_hosts()])
+        elif self.how == "isolate from followers":
+            links = cluster.cut([leader.ip], followers)
+        else:
+            await leader.kill(power=self.how == "power")
+        await trio.sleep(self.seconds)
+        cluster.heal(links)
+        leader.resume()
+        await leader.start()
+
+
+@event(weight=5)
+class TransferLeader(GroupEvent):
+    def fits(self, program: Program) -> bool:
+        return super().fits(program) and program.layout.replication != "single"
+
+    async def strike(self, stage: Stage, leader: Machine) -> None:
+        await stage.ask("a transfer", partial(stage.mq.admin.transfer_leader, leader.group))
+
+
+@event(weight=12)
+class Promote(GroupEvent):
+    """A master's machine fails, the operator promotes its slave, and the machine returns."""
+
+    def fits(self, program: Program) -> bool:
+        return super().fits(program) and program.layout.replication == "sync"
+
+    async def strike(self, stage: Stage, leader: Machine) -> None:
+        (slave,) = (each for each in stage.cluster.machines[leader.group] if each is not leader)
+        node = slave.replicas()[0].replicator.status().node_id
+        await leader.kill(power=True)
+        await trio.sleep(1)
+
+        async def promote() -> None:
+            if stage.sim.leader(leader.group) is None:
+                await stage.mq.admin.promote_master(leader.group, node)
+
+        await stage.ask("a promotion", promote)
+        await leader.start()
+
+
+@event(weight=5)
+class RollingRestart(BrokerEvent):
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        occurrence.groups += stage.cluster.machines
+        await stage.cluster.restart_in_turn()
+
+
+@event(weight=25)
+class RaiseLevel(RollingRestart):
+    def fits(self, program: Program) -> bool:
+        return program.layout.level < LEVEL
+
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        stage.cluster.settings["max_feature_level"] = LEVEL
+        await super().disturb(stage, occurrence)
+
+
+@event(weight=14)
+class Outage(BrokerEvent):
+    """One replica group, or all, cannot be reached."""
+
+    group: int | None = one_of(0, 1, 2, None)
+    how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition")
+    seconds: float = one_of(1, 2, 2, 20, 40, 100)
+
+    def fits(self, program: Program) -> bool:
+        return self.group is None or self.group < program.layout.groups
+
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        cluster, links = stage.cluster, []
+        occurrence.groups += cluster.machines if self.group is None else [cluster.group(self.group)]
+        machines = [machine for group in occurrence.groups for machine in cluster.machines[group]]
+        if self.how == "partition":
+            others = [each.ip for each in cluster.all_machines() if each not in machines]
+            others += [*stage.sim.name_server_ips, *cluster.client_hosts()]
+            links = cluster.cut([each.ip for each in machines], others)
+        async with trio.open_nursery() as nursery:
+            for machine in machines:
+                if self.how == "freeze":
+                    machine.pause()
+                elif self.how == "stop":
+                    nursery.start_soon(machine.stop)
+                elif self.how != "partition":
+                    nursery.start_soon(partial(machine.kill, power=self.how == "power"))
+        await trio.sleep(self.seconds)
+        cluster.heal(links)
+        for machine in machines:
+            machine.resume()
+            await machine.start()
+        if self.how == "power" and cluster.layout.replication == "sync":
+            await self._promote_where_needed(stage, occurrence.groups)
+
+    async def _promote_where_needed(self, stage: Stage, groups: list[str]) -> None:
+        """After a power loss, a master whose slave has more data waits for the operator."""
+        await trio.sleep(2 * ELECTION_MS / 1000)
+        for group in groups:
+            if stage.sim.leader(group) is None:
+                statuses = [each.replicas()[0].replicator.status() for each in stage.cluster.machines[group]]
+                longest = max(statuses, key=lambda status: status.last)
+                await stage.ask("a promotion", partial(stage.mq.admin.promote_master, group, longest.node_id))
+
+
+@event(weight=7)
+class RestartNameServers(Event):
+    lock = "name server"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        for number in range(len(stage.sim.name_servers)):
+            await stage.sim.restart_name_server(number)
+            await trio.sleep(2)
+
+
+@event(weight=3)
+class AddReplicaGroup(BrokerEvent):
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        occurrence.groups.append(await stage.cluster.add_group())
+
+
+@event(weight=2)
+class ExpireLog(BrokerEvent):
+    """The retention time passes. Instead of waiting for three days, the brokers are restarted with a short one."""
+
+    RETENTION_S = 30
+
+    async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
+        cluster = stage.cluster
+        occurrence.groups += cluster.machines
+        await stage.ask("the filler's topic", partial(stage.mq.admin.create_topic, "filler", queues=1))
+        await self._fill_segments(stage)
+        cluster.settings["reserved_s"] = self.RETENTION_S
+        await cluster.restart_in_turn()
+        for pause_s in 0, self.RETENTION_S + 12, 22:
+            await trio.sleep(pause_s)
+            await self._fill_segments(stage)
+        del cluster.settings["reserved_s"]
+        await cluster.restart_in_turn()
+
+    async def _fill_segments(self, stage: Stage) -> None:
+        async with stage.mq.producer() as producer:
+            for group in list(stage.cluster.machines) * 4:
+                filler = Message.of("filler", stage.sim.rng.randbytes(SEGMENT_BYTES // 3))
+                await stage.ask("a filler", partial(producer.send, filler, queue=Queue("filler", group, 0)))
+        for machine in stage.cluster.all_machines():
+            for replica in machine.replicas():
+                await replica.store.snapshot()  # as it would within three days
+        stage.journal.progress("the log has grown")
+
+
+@event(weight=2)
+class BackUpAndRestore(Event):
+    """The application is stopped, and moves to a new cluster with a backup of the old one."""
+
+    lock = "backup"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        THREADS_IN_PLACE.set(True)
+        cluster, admin, accounts = stage.cluster, stage.mq.admin, stage.program.layout.accounts
+        async with stage.alone():
+            await stage.until("its sends", lambda: not stage.is_waiting_for("the send of"))
+            with stage.waiting_for("open transactions"):
+                while (await stage.ask("transactions", admin.transactions)).open:  # noqa: ASYNC110
+                    await trio.sleep(2)
+            had_relay, waiting = stage.relay is not None, stage.cancel_result_waits()
+            await stage.stop_application()
+            occurrence.groups += cluster.machines
+            folder = stage.folder / f"backup-{len(stage.journal.events)}"
+            await stage.ask("a backup", lambda: save(stage.mq, folder, (), _quietly, accounts=accounts))
+            await stage.replace_cluster()
+            await stage.ask("a restore", lambda: restore(stage.mq, folder, (), {}, _quietly, accounts=accounts))
+            await stage.start_application()
+            if had_relay:
+                await stage.start_relay()
+            for job in waiting:
+                stage.await_result(job)
+
+
+def _quietly(_: object) -> Callable[[int], None]:
+    return lambda _: None
+
+
+# Topics
+
+
+class TopicEvent(Event):
+    service: int = one_of(0, 1)
+
+    lock = "topics"
+
+
+@event(weight=4)
+class AddQueues(TopicEvent):
+    QUEUES = 11
+
+    def fits(self, program: Program) -> bool:
+        service = program.service(self.service)
+        return service.topic != "logical" and service.mode not in ("lite", "priority task")
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        occurrence.topic = stage.program.topic(self.service)
+        if await stage.ask("the topics", partial(stage.has_topic, occurrence.topic)):
+            await stage.ask("more queues", partial(stage.mq.admin.update_topic, occurrence.topic, queues=self.QUEUES))
+
+
+@event(weight=3)
+class DeleteTopic(TopicEvent):
+    """An operator deletes a topic to get rid of its backlog."""
+
+    def fits(self, program: Program) -> bool:
+        service = program.service(self.service)
+        return service.topic == "automatic" and service.mode != "lite"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        occurrence.topic = stage.program.topic(self.service)
+        if await stage.ask("the topics", partial(stage.has_topic, occurrence.topic)):
+            await stage.ask("a deletion", partial(stage.mq.admin.delete_topic, occurrence.topic))
+
+
+# The application's processes
+
+
+@event(weight=5)
+class RestartWorkers(Event):
+    """The same release is deployed again."""
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        async with stage.fleet.changing:
+            await stage.fleet.replace()
+
+
+@event(weight=4)
+class AddWorker(Event):
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        async with stage.fleet.changing:
+            stage.fleet.size += 1
+            await stage.fleet.fill()
+
+
+@event(weight=6)
+class KillWorker(Event):
+    worker: int = one_of(0, 1)
+    power: bool = one_of(False, False, True)
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        if worker := stage.fleet.worker(self.worker):
+            occurrence.hosts.append(worker.ip)
+            await stage.fleet.kill(worker.ip, power=self.power)
+
+
+@event(weight=5)
+class StallWorker(Event):
+    worker: int = one_of(0, 1)
+    how: str = one_of("freeze", "partition")
+    seconds: float = one_of(1, 1, 25, 25, 90)
+
+    lock = "stalls"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        worker, links = stage.fleet.worker(self.worker), []
+        if worker is None:
+            return
+        occurrence.hosts.append(worker.ip)
+        if self.how == "freeze":
+            worker.pause()
+        else:
+            links = stage.cluster.cut([worker.ip], [*stage.sim.name_server_ips, *(each.ip for each in stage.sim.nodes)])
+        await trio.sleep(self.seconds)
+        stage.cluster.heal(links)
+        worker.resume()
+
+
+@event(weight=2)
+class SendPoison(Event):
+    """A job kills every worker that runs it, until it is a dead letter."""
+
+    service: int = one_of(0, 1)
+
+    def fits(self, program: Program) -> bool:
+        return program.layout.level >= 7 and not program.service(self.service).filtered
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        job = stage.new_job(self.service, "poison", key="poison", behaviour="kills its worker", is_intruder=True)
+        job.takes_s = 0.5
+
+        async def send() -> None:
+            await sending.send_one(stage, job, await stage.sender(), idempotent=True)
+
+        stage.in_background(f"the send of {job.name}", send)
+
+
+@event(weight=2)
+class KillRelay(Event):
+    lock = "relay"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        if stage.relay is not None:
+            await stage.relay.kill()
+            await stage.start_relay()

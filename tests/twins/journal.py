@@ -1,0 +1,167 @@
+"""What the application and its operator saw in one run, with times. It judges nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from math import inf
+from typing import TYPE_CHECKING
+
+import trio
+
+from trimq import Queue
+
+if TYPE_CHECKING:
+    from tests.twins.program import Service, Step
+
+
+@dataclass(eq=False)
+class Span:
+    start: float = field(default_factory=trio.current_time, kw_only=True)
+    end: float = field(default=inf, kw_only=True)
+
+    def overlaps(self, start: float, end: float) -> bool:
+        return self.start <= end and start <= self.end
+
+
+@dataclass(eq=False)
+class Run(Span):
+    """One call of a handler."""
+
+    job: Job
+    copy: int
+    """The try of the job's send that stored this message."""
+    attempt: int
+    host: str
+    round: int
+    is_popped: bool
+    outcome: str = "interrupted"
+
+
+@dataclass(eq=False)
+class Job:
+    """One piece of work, and how its handler behaves."""
+
+    name: str
+    topic: str
+    service: Service
+    action: Occurrence | None = None
+    key: str | None = None
+    takes_s: float = 0.0
+    behaviour: str = "succeeds"
+    delay_s: float = 0.0
+    is_wanted: bool = True
+    """False if it is recalled, or its consumer's filter drops it."""
+    is_intruder: bool = False
+    """Whether an event sent it, so that the other twin lacks it."""
+
+    created: float = field(default_factory=trio.current_time)
+    called: float = inf
+    """When the send began that succeeded."""
+    stored: float = inf
+    queue: Queue | None = None
+    sender: str = ""
+    id: str = ""
+    is_in_order: bool = False
+    """Whether it must run after the jobs of its key whose sends were called before."""
+    refused: set[int] = field(default_factory=set)
+    """The tries that were reported as not stored, or were rolled back."""
+    abandoned: set[int] = field(default_factory=set)
+    """The tries with an unknown outcome that could not be repeated safely. They may run, beside the job."""
+    round: int = 0
+    """The number of resets and redrives that were meant to run it again."""
+    all_runs: list[Run] = field(default_factory=list)
+    outputs: list[str] = field(default_factory=list)
+
+    @property
+    def number(self) -> int:
+        return int(self.name.rpartition("-")[2])
+
+    @property
+    def tag(self) -> str:
+        return ("paid", "refunded", "paid", "viewed")[self.number % 4]
+
+    @property
+    def runs(self) -> list[Run]:
+        return [run for run in self.all_runs if run.copy not in self.abandoned]
+
+    @property
+    def ended(self) -> float:
+        return max((run.end for run in self.runs), default=inf)
+
+
+@dataclass(eq=False)
+class Occurrence(Span):
+    """A step while it ran."""
+
+    step: Step
+    groups: list[str] = field(default_factory=list)
+    """The replica groups that it affected."""
+    hosts: list[str] = field(default_factory=list)
+    """The application's processes that it affected."""
+    topic: str = ""
+
+
+@dataclass(eq=False)
+class Entry(Span):
+    """A line of the ledger, with the time that it is about."""
+
+    value: object
+    job: Job | None = None
+    topic: str = ""
+    detail: str = ""
+
+
+class Journal:
+    def __init__(self, log: Callable[[str], None] | None) -> None:
+        self.jobs: dict[str, Job] = {}
+        self.runs: list[Run] = []
+        self.actions: list[Occurrence] = []
+        self.events: list[Occurrence] = []
+        self.kills: list[tuple[str, float]] = []
+        """The workers that were killed, and when."""
+        self.stops: list[tuple[str, float]] = []
+        """The workers that were told to stop, and when they exited."""
+        self.entries: dict[tuple[str, str], Entry] = {}
+        """The lines of the ledger that were known at once, by field and subject."""
+        self.last_progress = 0.0
+        self._log = log
+
+    def log(self, text: str) -> None:
+        if self._log is not None:
+            self._log(f"{trio.current_time():8.3f} {text}")
+
+    def progress(self, text: str) -> None:
+        self.last_progress = trio.current_time()
+        self.log(text)
+
+    def enter(self, field: str, subject: str, value: object, *, since: float | None = None, **about: object) -> None:
+        """Add a line to the ledger. A subject that is there already gets a number."""
+        now = trio.current_time()
+        self.log(f"{field} of {subject}: {value} {about.get('detail', '')}")
+        name, number = subject, 1
+        while (field, name) in self.entries:
+            number += 1
+            name = f"{subject} ({number})"
+        self.entries[field, name] = Entry(value, start=now if since is None else since, end=now, **about)
+
+    def expect(self, subject: str, value: object, truth: object, **about: object) -> None:
+        if value != truth:
+            self.enter("untrue", subject, f"{value}, instead of {truth}", **about)
+
+    @contextmanager
+    def occurrence(self, step: Step, among: list[Occurrence]) -> Iterator[Occurrence]:
+        among.append(occurrence := Occurrence(step))
+        self.progress(f"begins: {step}")
+        try:
+            yield occurrence
+        finally:
+            occurrence.end = trio.current_time()
+            self.progress(f"ends:   {step}")
+
+    def jobs_of(self, topic: str) -> list[Job]:
+        return [job for job in self.jobs.values() if job.topic == topic]
+
+    def running(self) -> list[Run]:
+        return [run for run in self.runs if run.end == inf]
