@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
-from itertools import product
 
-from tests.twins.actions import ACTIONS
-from tests.twins.events import EVENTS
-from tests.twins.generator import draw_program, shrink
+from tests.twins.generator import PAIRS, draw_program, shrink
 from tests.twins.program import Program
 from tests.twins.verdict import Verdict, judge
 
 SHOWN = 4
-ALL_MEET_FROM = 500
-"""A campaign of this many seeds fails unless every action has met every event."""
 
 
 def judge_seed(seed: int) -> Verdict:
@@ -45,11 +40,13 @@ def main() -> int:
     options = parser.parse_args()
     seeds = options.only or range(options.first, options.first + options.seeds)
     failed: dict[int, Verdict] = {}
-    known, excused, meetings = Counter[str](), Counter[str](), Counter[tuple[str, str]]()
+    known: defaultdict[str, list[int]] = defaultdict(list)
+    excused, meetings = Counter[str](), Counter[tuple[str, str]]()
     simulated_s = 0.0
     with ProcessPoolExecutor(options.jobs) as pool:
         for seed, verdict in zip(seeds, pool.map(judge_seed, seeds), strict=True):
-            known.update(verdict.known.keys())
+            for name in verdict.known:
+                known[name].append(seed)
             excused.update(verdict.excused.keys())
             meetings.update(verdict.meetings)
             simulated_s += verdict.simulated_s
@@ -57,13 +54,14 @@ def main() -> int:
                 failed[seed] = verdict
                 show(seed, verdict)
     print(f"{len(seeds)} seeds, {simulated_s / 3600:.1f} simulated hours, {len(failed)} with new differences")
-    for title, counts in ("excused", excused), ("known", known):
-        for name, count in counts.most_common():
-            print(f"  {title}, in {count} seeds: {name}")
-    pairs = [(action.__name__, event.__name__) for action, event in product(ACTIONS, EVENTS)]
+    for name, count in excused.most_common():
+        print(f"  excused in {count} seeds: {name}")
+    for name, its_seeds in sorted(known.items()):
+        print(f"  known in {len(its_seeds)} seeds, such as {', '.join(map(str, its_seeds[:3]))}: {name}")
+    pairs = [(action.__name__, event.__name__) for action, event in PAIRS]
     missed = [pair for pair in pairs if not meetings[pair]]
     print(f"{len(pairs) - len(missed)} of {len(pairs)} pairs of an action and an event have met")
-    is_incomplete = bool(missed) and len(seeds) >= ALL_MEET_FROM
+    is_incomplete = bool(missed) and len(seeds) >= len(PAIRS)
     if is_incomplete:
         print("  these have not:", ", ".join(f"{action} and {event}" for action, event in missed))
     if failed and not options.no_shrink:

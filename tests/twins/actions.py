@@ -48,7 +48,7 @@ class ServiceAction(Action):
 
 
 class Wait(Action):
-    seconds: float = one_of(1, 0.05, 1, 3, 3, 8, 8, 25, 70)
+    seconds: float = one_of(1, 0, 0, 0.05, 0.05, 1, 1, 3, 3, 8, 8, 25, 65)
 
     async def run(self, stage: Stage) -> None:
         await trio.sleep(self.seconds)
@@ -58,8 +58,8 @@ class Wait(Action):
 
 
 class Sending(ServiceAction):
-    count: int = one_of(1, 1, 3, 3, 8, 8, 20)
-    takes_s: float = one_of(0, 0, 0, 0.2, 0.2, 0.2, 3, 3, 12, 30, 130)
+    count: int = one_of(1, 3, 3, 8, 8, 20, 20)
+    takes_s: float = one_of(0, 0, 0, 0.2, 0.2, 0.2, 0.2, 3, 3, 3, 12, 30, 30, 100)
     behaviour: str = one_of(*BEHAVIOURS, "hangs once")
     """That of the first job and of every third. The others succeed."""
     keys: int = one_of(8, 8, 3, 1, 0)
@@ -96,11 +96,15 @@ class Send(Sending):
     """The patient one has a long timeout, and does not wait for a key's earlier sends."""
     idempotent: bool = one_of(False, False, True)
     with_producer: bool = one_of(False, False, True)
-    delay_s: float = one_of(0, 0, 0, 0, 0, 2, 30)
-    apart_s: float = one_of(0, 0, 0.01, 0.4, 4)
+    delay_s: float = one_of(0, 0, 0, 0, 0, 5, 30)
+    by_level: bool = one_of(False, True)
+    """Whether the delay is given as one of RocketMQ's levels."""
+    apart_s: float = one_of(0, 0, 0.01, 0.4, 4, 4)
 
     def fits(self, program: Program) -> bool:
         if self.with_producer and (self.idempotent or program.service(self.service).is_task):
+            return False
+        if self.by_level and self.delay_s and program.service(self.service).is_task:
             return False
         return super().fits(program) and (program.layout.level >= 7 or not self.idempotent)
 
@@ -128,6 +132,7 @@ class Send(Sending):
 
         jobs = self.new_jobs(stage, key_prefix=key_prefix, delay_s=self.delay_s, is_in_order=not self.delay_s)
         for number, job in enumerate(jobs):
+            job.has_delay_level = self.by_level and self.delay_s > 0
             stage.in_background(f"the send of {job.name}", request, job, number * max(self.apart_s, 1e-6))
 
 
@@ -356,6 +361,7 @@ class Backlog(Send):
 
     async def prepare(self, stage: Stage) -> None:
         await stage.fleet.changing.acquire()
+        stage.journal.begin_break()
         await stage.fleet.stop()
         await stage.until("the workers' exit", lambda: not stage.is_waiting_for("the stop of"))
 
@@ -368,6 +374,7 @@ class Backlog(Send):
         lags = {topic: await stage.lag(topic) for topic in topics}
         await stage.fleet.fill()
         stage.fleet.changing.release()
+        journal.end_break()
         await stage.until_quiet()
         for topic, lag in lags.items():
             runs = [run for run in journal.runs[earlier_runs:] if run.job.topic == topic]
@@ -484,10 +491,12 @@ class Pause(Send):
         async def is_enabled(wanted: bool) -> bool:
             return (await admin.group_info(group)).enabled == wanted
 
+        stage.journal.begin_break(group)
         await stage.command("pause", partial(admin.update_group, group, enabled=False), partial(is_enabled, False))
         await super().run(stage)
         await trio.sleep(8)
         await stage.command("resume", partial(admin.update_group, group, enabled=True), partial(is_enabled, True))
+        stage.journal.end_break()
 
 
 @action(weight=2)

@@ -74,7 +74,7 @@ class GroupEvent(BrokerEvent):
 class LoseLeader(GroupEvent):
     """Raft elects another."""
 
-    how: str = one_of("kill", "power", "freeze", "isolate", "isolate from followers")
+    how: str = one_of("kill", "power", "freeze", "isolate", "isolate from followers", "fail syncs", "fail writes")
     seconds: float = one_of(1, 6, 25)
 
     def fits(self, program: Program) -> bool:
@@ -89,9 +89,13 @@ class LoseLeader(GroupEvent):
             links = cluster.cut([leader.ip], [*followers, *stage.sim.name_server_ips, *cluster.client_hosts()])
         elif self.how == "isolate from followers":
             links = cluster.cut([leader.ip], followers)
+        elif self.how.startswith("fail"):
+            leader.disks[leader.group].fail("sync" if self.how == "fail syncs" else "write")
         else:
             await leader.kill(power=self.how == "power")
         await trio.sleep(self.seconds)
+        if self.how.startswith("fail"):
+            await leader.kill(power=True)  # to replace its disk controller
         cluster.heal(links)
         leader.resume()
         await leader.start()
@@ -150,7 +154,7 @@ class Outage(BrokerEvent):
 
     group: int | None = one_of(0, 1, 2, None)
     how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition")
-    seconds: float = one_of(1, 2, 2, 20, 40, 100)
+    seconds: float = one_of(1, 2, 2, 20, 40, 100, 100)
 
     def fits(self, program: Program) -> bool:
         return self.group is None or self.group < program.layout.groups

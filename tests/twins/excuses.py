@@ -107,6 +107,11 @@ def master_without_its_slave(case: Case) -> object:
     return case.program.layout.replication == "sync" and case.met(events.BrokerEvent)
 
 
+@excuse(("failed call",), "logical-queues.md", "the command is interrupted, or a leader dies")
+def move_is_interrupted(case: Case) -> object:
+    return case.difference.subject.startswith("move") and case.met(events.BrokerEvent)
+
+
 # Jobs that run again
 
 
@@ -229,6 +234,28 @@ def nobody_has_created_it_again(case: Case) -> bool:
 @excuse(("untrue",), "subscriptions.md", "unread messages that retention has deleted")
 def removed_between_lag_and_drain(case: Case) -> object:
     return case.difference.subject.startswith("the lag") and case.met(events.ExpireLog, events.DeleteTopic)
+
+
+@excuse(("failed send",), "sending.md", "or after the topic's deletion")
+def transaction_of_a_deleted_topic(case: Case) -> object:
+    return "does not exist anymore" in case.difference.entry.detail and case.met(events.DeleteTopic)
+
+
+@excuse(("untrue",), "idempotency.md", "They go with their topic")
+def idempotency_key_is_gone(case: Case) -> object:
+    deletions = [each for each in case.met(events.DeleteTopic) if each.topic == case.difference.entry.topic]
+    return case.difference.subject.startswith("the number of ids") and deletions
+
+
+@excuse(("untrue", "topic"), "quotas.md", "what an admin or a restore has created")
+def restored_topic_counts_for_no_quota(case: Case) -> object:
+    is_the_guests = case.difference.subject.startswith(("a topic within a quota", "guest-"))
+    return is_the_guests and case.happened(events.BackUpAndRestore)
+
+
+@excuse(("failed start", "failed call"), "upgrade.md", "The level rises only if every replica has announced support")
+def first_schedule_below_level_7(case: Case) -> object:
+    return "a version without cron schedules" in case.difference.entry.detail and case.program.layout.level < 7
 
 
 # Keys that move

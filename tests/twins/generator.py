@@ -5,27 +5,52 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from itertools import product
 
-from tests.twins.actions import ACTIONS, Wait
-from tests.twins.events import EVENTS
+from tests.twins.actions import ACTIONS, MoveQueue, Send, SendTwice, SetQuotas, Wait
+from tests.twins.events import EVENTS, Promote, RaiseLevel
 from tests.twins.program import Layout, Part, Program, Service, Step
 
 
+CANNOT_MEET = {
+    (SendTwice, RaiseLevel),  # idempotency keys and quotas need the level
+    (SetQuotas, RaiseLevel),
+    (MoveQueue, Promote),  # logical queues need Raft
+}
+PAIRS = [pair for pair in product(ACTIONS, EVENTS) if pair not in CANNOT_MEET]
+random.Random("pairs").shuffle(PAIRS)
+
+
 def draw_program(seed: int) -> Program:
+    """Return a random program. It has one pair of `PAIRS` for certain, so consecutive seeds cover them all."""
     rng = random.Random(f"{seed}/twins")
-    layout = Layout.draw(rng)
-    services = tuple(Service.draw(rng).made_valid(layout) for _ in range(rng.choice((1, 2, 2))))
-    program = Program(layout, services, (), seed)
+    program, pair = _draw_cluster_for(rng, *PAIRS[seed % len(PAIRS)])
     actions, events = _favouring_some(rng, ACTIONS), _favouring_some(rng, EVENTS)
-    steps: list[Step] = []
-    for _ in range(rng.randint(6, 12)):
-        steps.append(_draw_step(rng, actions, program))
-        if rng.random() < 0.5:
-            steps.append(Wait.draw(rng))
-    for _ in range(rng.randint(1, 3)):
-        at = rng.randrange(len(steps) + 1)
-        steps[at:at] = [_draw_step(rng, events, program) for _ in range(rng.choice((1, 1, 2, 3)))]
-    return replace(program, steps=tuple(steps))
+    scenes = [[_draw_step(rng, actions, program)] for _ in range(rng.randint(2, 5))]
+    scenes += [_at_a_busy_time(rng, program, pair)]
+    for _ in range(rng.randint(1, 2)):
+        together = [_draw_step(rng, events, program) for _ in range(rng.choice((1, 1, 2, 3)))]
+        scenes.append(_at_a_busy_time(rng, program, [*together, _draw_step(rng, actions, program)]))
+    rng.shuffle(scenes)
+    steps = [step for scene in scenes for step in (*scene, Wait.draw(rng))]
+    return replace(program, steps=tuple(steps), seed=seed)
+
+
+def _draw_cluster_for(rng: random.Random, action: type[Step], event: type[Step]) -> tuple[Program, list[Step]]:
+    while True:
+        layout = Layout.draw(rng)
+        services = tuple(Service.draw(rng).made_valid(layout) for _ in range(rng.choice((1, 2, 2))))
+        program = Program(layout, services, ())
+        pair = [_fitting(rng, kind, program) for kind in (event, action)]
+        if all(pair):
+            return program, [replace(pair[0], after_s=0), pair[1]]
+
+
+def _at_a_busy_time(rng: random.Random, program: Program, steps: list[Step]) -> list[Step]:
+    """Often, let jobs run and arrive while the steps happen, and let more follow them."""
+    before = [_draw_step(rng, {Send: 1}, program) for _ in range(rng.choice((0, 1, 1, 2)))]
+    after = [_draw_step(rng, {Send: 1}, program) for _ in range(rng.choice((0, 1, 1)))]
+    return [*before, Wait(rng.choice((0, 1, 1))), *steps, Wait.draw(rng), *after]
 
 
 def _favouring_some(rng: random.Random, weights: Mapping[type[Step], float]) -> dict[type[Step], float]:
@@ -35,9 +60,12 @@ def _favouring_some(rng: random.Random, weights: Mapping[type[Step], float]) -> 
 def _draw_step(rng: random.Random, weights: Mapping[type[Step], float], program: Program) -> Step:
     while True:
         (kind,) = rng.choices(list(weights), list(weights.values()))
-        for step in (kind.draw(rng) for _ in range(10)):
-            if step.fits(program):
-                return step
+        if step := _fitting(rng, kind, program):
+            return step
+
+
+def _fitting(rng: random.Random, kind: type[Step], program: Program) -> Step | None:
+    return next((step for step in (kind.draw(rng) for _ in range(10)) if step.fits(program)), None)
 
 
 def shrink(program: Program, still_differs: Callable[[Program], bool], *, tries: int = 150) -> Program:

@@ -51,6 +51,7 @@ class Job:
     takes_s: float = 0.0
     behaviour: str = "succeeds"
     delay_s: float = 0.0
+    has_delay_level: bool = False
     is_wanted: bool = True
     """False if it is recalled, or its consumer's filter drops it."""
     is_intruder: bool = False
@@ -77,6 +78,10 @@ class Job:
     @property
     def number(self) -> int:
         return int(self.name.rpartition("-")[2])
+
+    @property
+    def due(self) -> float:
+        return self.stored + self.delay_s
 
     @property
     def tag(self) -> str:
@@ -119,6 +124,8 @@ class Journal:
         self.runs: list[Run] = []
         self.actions: list[Occurrence] = []
         self.events: list[Occurrence] = []
+        self.breaks: list[tuple[str | None, Span]] = []
+        """When the program had paused a topic's group, or had stopped all workers."""
         self.kills: list[tuple[str, float]] = []
         """The workers that were killed, and when."""
         self.stops: list[tuple[str, float]] = []
@@ -159,6 +166,12 @@ class Journal:
         finally:
             occurrence.end = trio.current_time()
             self.progress(f"ends:   {step}")
+
+    def begin_break(self, topic: str | None = None) -> None:
+        self.breaks.append((topic, Span()))
+
+    def end_break(self) -> None:
+        self.breaks[-1][1].end = trio.current_time()
 
     def jobs_of(self, topic: str) -> list[Job]:
         return [job for job in self.jobs.values() if job.topic == topic]

@@ -84,13 +84,24 @@ def wait_for_a_deleted_job_does_not_end(case: Case) -> object:
 
 
 @known("directory", ("topic",))
-def topic_misses_a_group_that_was_down(case: Case) -> object:
+def new_topic_misses_a_replica_group(case: Case) -> object:
     if case.difference.disturbed is None or case.difference.calm is None:
         return False
     calm, disturbed = case.values()
     is_missing_one = disturbed.keys() < calm.keys()
     are_alike = all(share.attributes == calm[group].attributes for group, share in disturbed.items() if group in calm)
-    return is_missing_one and are_alike and case.happened(events.BrokerEvent, events.RestartNameServers)
+    return (
+        is_missing_one
+        and are_alike
+        and case.happened(events.BrokerEvent, events.RestartNameServers, events.DeleteTopic)
+    )
+
+
+@known("directory", ("failed send", "moved key", "overtaken"))
+def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
+    if case.field == "failed send" and "cannot be created here automatically" not in case.difference.entry.detail:
+        return False
+    return [each for each in case.happened(events.DeleteTopic) if each.topic == case.job.topic]
 
 
 @known("directory", ("failed call",))
@@ -139,3 +150,13 @@ def restore_loses_attempts_and_repeats_finished_jobs(case: Case) -> bool:
     if case.field == "dead letters":
         calm, disturbed = ([letter[1:] for letter in letters] for letters in (calm, disturbed))
     return set(calm) == set(disturbed) and not Counter(calm) - Counter(disturbed)
+
+
+@known("position", WORK)
+def promotion_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
+    promotions = case.met(events.Promote)
+    was_pushed = any(
+        run.overlaps(each.start, each.end) for run in case.job.runs for each in promotions if not run.is_popped
+    )
+    calm, disturbed = case.values()
+    return was_pushed and (disturbed == calm + 1 if case.field == "finished" else set(calm) == set(disturbed))

@@ -131,11 +131,13 @@ def _first_round(job: Job) -> list[Run]:
 def _waited_s(journal: Journal, job: Job) -> float:
     """Return how long the job has waited for no reason that the application can see.
 
-    The reasons are its delay, its own handler, the jobs that it shares an order with, and a worker without a free slot.
+    The reasons are its delay, a break, its own handler, the jobs that it shares an order with, and a worker without a
+    free slot.
     """
     runs = _first_round(job) or job.runs
     start, end = job.created + job.delay_s, max(run.end for run in runs)
     busy = [(run.start, run.end) for run in runs]
+    busy += [(span.start, span.end) for topic, span in journal.breaks if topic in (None, job.topic)]
     others = [other for other in journal.jobs_of(job.topic) if other is not job and other.all_runs]
     for other in others:
         if job.service.mode in BY_QUEUE + ("pop by key",) or (job.service.mode in BY_KEY and other.key == job.key):
@@ -179,7 +181,8 @@ def _enter_order(journal: Journal, jobs: list[Job]) -> None:
     ordered = [job for job in jobs if job.service.is_ordered and job.is_in_order and _first_round(job)]
     for earlier, job in pairwise(ordered):
         ended, started = max(run.end for run in _first_round(earlier)), _first_round(job)[0].start
-        if started < ended:
+        are_simultaneous = job.action is not earlier.action and job.called == earlier.called
+        if started < ended and not are_simultaneous:
             detail = f"in {earlier.queue} and {job.queue}"
             entry = Entry(job.name, earlier, job.topic, detail, start=earlier.created, end=ended)
             journal.entries["overtaken", earlier.name] = entry

@@ -43,9 +43,9 @@ class Layout(Part):
     """The cluster that a program starts with."""
 
     replication: str = one_of("single", "single", "raft", "raft", "sync")
-    groups: int = one_of(1, 2, 2, 2, 3)
+    groups: int = one_of(1, 2, 2, 2, 3, 3)
     accounts: bool = one_of(False, False, False, True)
-    level: int = one_of(LEVEL, *[LEVEL] * 6, LEVEL - 1)
+    level: int = one_of(LEVEL, *[LEVEL] * 12, LEVEL - 1)
 
 
 TASKS = ("task", "ordered task", "priority task")
@@ -53,7 +53,8 @@ UNORDERED = ("push", "pop")
 ORDERED = ("ordered push", "ordered pop", "pop by key")
 BY_KEY = ("ordered task", "pop by key", "lite")
 BY_QUEUE = ("ordered push", "ordered pop")
-BELOW_LEVEL_7 = {"ordered task": "task", "pop by key": "ordered pop"}
+BELOW_LEVEL_7 = {"ordered task": "task", "pop by key": "ordered pop", "push": "pop"}
+"""Order per key needs level 7. So do holds, without which every rebalance of an unordered group repeats messages."""
 
 
 class Service(Part):

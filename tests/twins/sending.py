@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tests.twins.stage import Stage
 
 REPEAT_AFTER_S = 1.0
+DELAY_LEVELS = {5: 2, 30: 4}
 
 
 def fields_of(job: Job, *, idempotent: bool = False) -> dict[str, Any]:
@@ -33,7 +34,9 @@ def fields_of(job: Job, *, idempotent: bool = False) -> dict[str, Any]:
         fields["order_key"] = job.key
     if not job.service.is_task:
         fields["tag"] = job.tag
-    if job.delay_s:
+    if job.has_delay_level:
+        fields["delay_level"] = DELAY_LEVELS[job.delay_s]
+    elif job.delay_s:
         fields["delay"] = timedelta(seconds=job.delay_s)
     if idempotent:
         fields["idempotency_key"] = job.name

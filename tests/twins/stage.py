@@ -315,6 +315,8 @@ class Stage:
             timers = await self.ask("delayed messages", admin.timers)
             delayed = [each for each in timers if each.topic.startswith("orders")]
             transactions = await self.ask("transactions", admin.transactions)
+            now = trio.current_time()  # those with a delay level are not listed
+            delayed += [job for job in self.journal.jobs.values() if job.has_delay_level and now < job.due + POLL_S]
             if not (rows or delayed or transactions.open):
                 return
             with self.waiting_for(f"{rows} rows, {len(delayed)} delayed messages, {transactions.open} transactions"):

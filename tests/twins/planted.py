@@ -1,0 +1,163 @@
+"""Searches for the planted bugs of the other campaigns. Both twins have the bug, as they would in a release."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import AbstractContextManager
+from functools import partial
+from itertools import count, islice, pairwise
+from unittest.mock import patch
+
+import raft.group
+from tests.sim.bug import Bug
+from tests.sim.planted import BUGS
+from tests.spec.planted import PLANTED
+from tests.twins import actions as a
+from tests.twins import events as e
+from tests.twins.generator import draw_program
+from tests.twins.program import Program, Step
+from tests.twins.verdict import judge
+
+Need = Callable[[Program], bool]
+Patch = Callable[[], AbstractContextManager[object]]
+
+
+def step(kind: type[Step], modes: tuple[str, ...] = (), **values: tuple[object, ...]) -> Need:
+    """Return a test for a step of this kind with one of each field's values, on a service with one of the modes."""
+
+    def matches(program: Program, each: Step) -> bool:
+        if not isinstance(each, kind) or (modes and program.service(each.service).mode not in modes):
+            return False
+        return all(getattr(each, name) in wanted for name, wanted in values.items())
+
+    return lambda program: any(matches(program, each) for each in program.steps)
+
+
+def during(event: Need, action: Need) -> Need:
+    """Return a test for an event that is directly followed by an action."""
+
+    def alone(program: Program, each: Step) -> Program:
+        return Program(program.layout, program.services, (each,))
+
+    return lambda program: any(
+        event(alone(program, first)) and action(alone(program, second)) for first, second in pairwise(program.steps)
+    )
+
+
+def both(*needs: Need) -> Need:
+    return lambda program: all(need(program) for need in needs)
+
+
+def under_raft(program: Program) -> bool:
+    return program.layout.replication == "raft"
+
+
+def filters(program: Program) -> bool:
+    return all(each.filtered for each in program.services)
+
+
+STREAM = step(a.Send, count=(8, 20), apart_s=(0.01, 0.4), delay_s=(0,))
+BURST = step(a.Send, count=(8, 20), apart_s=(0, 0.01), delay_s=(0,))
+FAILING = step(a.Send, ("push",), behaviour=("always fails",))
+ISOLATION = during(step(e.LoseLeader, how=("isolate from followers",), after_s=(0, 0.002, 0.005, 0.02)), STREAM)
+POWER_LOSS = step(e.Outage, how=("power",))
+LOST_RESPONSES = during(step(e.BrokerEvent, after_s=(0.002, 0.005, 0.02)), BURST)
+
+NEEDS: dict[str, Need] = {
+    "core: match is one too high": ISOLATION,
+    "driver: log written without a sync": both(POWER_LOSS, STREAM),
+    "driver: a failed sync is tried again later": during(step(e.LoseLeader, how=("fail syncs",)), STREAM),
+    "store: a failed write counts as done": during(step(e.LoseLeader, how=("fail writes",)), STREAM),
+    "dispatch: before the commit": ISOLATION,
+    "dispatch: a restart skips an entry": step(e.RollingRestart),
+    "dispatch: a leader skips its own offsets": step(a.Send, ("push",)),
+    "admission: no scan of the tail": both(under_raft, LOST_RESPONSES),
+    "admission: no duplicate check": LOST_RESPONSES,
+    "admission: responds before the commit": ISOLATION,
+    "client: unknown is called failed": during(step(e.Outage, how=("freeze", "partition"), seconds=(20, 40)), STREAM),
+    "client: a reader drops a message": step(a.Backlog, ("push", "ordered push"), count=(20,)),
+    "client: repeats with new numbers": LOST_RESPONSES,
+    "transactions: a commit leaves its half": step(a.Transaction, ending=("commit",)),
+    "transactions: one node checks": both(step(a.Transaction, ending=("crash",)), lambda p: p.layout.groups > 1),
+    "delays: progress is not in the entry": both(step(a.Send, by_level=(True,), delay_s=(5,)), step(e.RollingRestart)),
+    "delays: all are due with the first": step(a.Send, by_level=(True,), delay_s=(5, 30), apart_s=(0.4,)),
+    "delays: a neighbour is cancelled": step(a.Recall),
+    "retries: attempts are not counted": FAILING,
+    "retries: buried elsewhere": FAILING,
+    "ordered: locks for everybody": both(
+        step(a.Send, ("ordered push",), takes_s=(12, 30, 100)), step(e.RestartWorkers)
+    ),
+    "ordered: a consumer runs ahead": step(a.Send, ("ordered push",), keys=(1, 3), takes_s=(0.2, 3)),
+    "together: a batch goes one by one": step(a.SendTogether, call=("send_batch",)),
+    "together: an atomic send is several": step(a.SendTogether, call=("send_atomic",)),
+    "filters: the last tag is forgotten": filters,
+    "filters: conditions always hold": step(a.Broadcast),
+    "broadcast: the members share": step(a.Broadcast),
+    "requests: a reply to whoever waits": step(a.Request),
+    "requests: replies are not handed over": step(a.Request),
+    "resets: not told, and no fence": step(a.Reset, ("push", "ordered push")),
+    "compaction: keys collide": both(step(a.UpdateTable), step(e.ExpireLog)),
+    "compaction: retention spares no block": both(step(a.UpdateTable), step(e.ExpireLog)),
+    "moves: a seal misses messages in flight": step(a.MoveQueue),
+    "start-is-guessed": step(e.AddQueues, ("push", "ordered push")),
+    "release-uses-an-attempt": step(a.Send, ("pop", "task"), behaviour=("suspends once",)),
+    "topics-are-known-by-name": both(step(e.DeleteTopic), step(a.Send, delay_s=(30,))),
+    "copies-are-replayed": both(step(a.Redrive), step(a.Send, behaviour=("is rejected",))),
+    "catalog-stays-local": step(e.AddReplicaGroup),
+    "tasks: idempotency keys are forgotten": step(a.SendTwice),
+    "tasks: idempotency keys stay behind": during(step(e.AddQueues), step(a.SendTwice, apart_s=(1, 20))),
+    "tasks: a new topic is not kept": both(step(e.DeleteTopic, ("task",)), step(e.ExpireLog)),
+    "tasks: a dead letter has no result": step(a.Send, ("task",), behaviour=("is rejected",)),
+}
+"""What a program needs in order to meet each bug. Only such programs are tried."""
+
+MISSING_PARTS = {
+    "tasks: idempotency keys are forgotten": "broker.cluster.idempotency.keys.Keys.get",
+    "tasks: idempotency keys stay behind": "broker.cluster.idempotency.placement.Placements._fetch_keys",
+    "tasks: a new topic is not kept": "trimq.tasks.topics.DeclaredTopic._check",
+    "tasks: a dead letter has no result": "trimq.tasks.declaring.TaskWorker.store_failure",
+}
+
+
+def _patch_of(bug: Bug) -> Patch:
+    return bug.patch or partial(patch.object, raft.group, "RaftCore", bug.core_type)
+
+
+PATCHES: dict[str, Patch] = {
+    **{bug.name: _patch_of(bug) for bug in BUGS},
+    **{name: bug.patch for name, bug in PLANTED.items()},
+    **{name: partial(patch, target, return_value=None) for name, target in MISSING_PARTS.items()},
+}
+
+
+def find(name: str, programs: int = 12) -> tuple[int, str]:
+    """Return the number of programs tried, and a difference that only the bug causes, or ""."""
+    candidates = filter(NEEDS[name], map(draw_program, count()))
+    for tried, program in enumerate(islice(candidates, programs), 1):
+        with PATCHES[name]():
+            found = judge(program).new
+        if found and not judge(program).new:
+            return tried, f"seed {program.seed}: {found[0]}"
+    return programs, ""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.twins.planted", description=__doc__)
+    parser.add_argument("names", nargs="*", help="parts of the bugs' names")
+    parser.add_argument("--programs", type=int, default=12, help="the most programs to try for each bug")
+    parser.add_argument("--jobs", type=int, default=1)
+    options = parser.parse_args()
+    names = [name for name in NEEDS if any(part in name for part in options.names or [""])]
+    missed = 0
+    with ProcessPoolExecutor(options.jobs) as pool:
+        for name, (tried, found) in zip(names, pool.map(partial(find, programs=options.programs), names), strict=True):
+            print(f"{name}, program {tried}: {found[:160] or 'NOT FOUND'}", flush=True)
+            missed += not found
+    return int(missed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
