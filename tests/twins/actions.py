@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -13,9 +12,10 @@ import trio
 import trimq
 from tests.twins import sending
 from tests.twins.application import EVERY_20_S
-from tests.twins.journal import Job
+from tests.twins.journal import Job, Span
+from tests.twins.operating import NOT_DONE, POLL_S
 from tests.twins.program import ORDERED, UNORDERED, Program, Step, one_of
-from tests.twins.stage import NOT_DONE, POLL_S, Stage
+from tests.twins.stage import Stage
 from trimq import Message, Received, Sql, Start
 from trimq.admin.placement import Placement
 from trimq.errors import TrimqError
@@ -133,7 +133,7 @@ class Send(Sending):
         jobs = self.new_jobs(stage, key_prefix=key_prefix, delay_s=self.delay_s, is_in_order=not self.delay_s)
         for number, job in enumerate(jobs):
             job.has_delay_level = self.by_level and self.delay_s > 0
-            stage.in_background(f"the send of {job.name}", request, job, number * max(self.apart_s, 1e-6))
+            stage.waits.in_background(f"the send of {job.name}", request, job, number * max(self.apart_s, 1e-6))
 
 
 @action(weight=4)
@@ -163,7 +163,7 @@ class SendTwice(ServiceAction):
             stage.journal.expect("the number of ids", len(ids), 1, since=job.created, job=job, topic=job.topic)
             stage.await_result(job)
 
-        stage.in_background(f"the send of {job.name}", send)
+        stage.waits.in_background(f"the send of {job.name}", send)
 
 
 @action(weight=3)
@@ -183,7 +183,7 @@ class SendTogether(Sending):
                 receipts = await sending.send_with_producer(stage, jobs, sender, self.call)
             stage.journal.expect("the span of a batch", receipts[-1].offset - receipts[0].offset, len(jobs) - 1)
 
-        stage.in_background(f"the send of {jobs[0].name}", send)
+        stage.waits.in_background(f"the send of {jobs[0].name}", send)
 
 
 @action(weight=4)
@@ -199,10 +199,10 @@ class Transaction(Sending):
         sender = await stage.sender()
         for job in self.new_jobs(stage, key_prefix="transaction"):
             if self.ending == "crash":
-                stage.in_background(f"the send of {job.name}", sending.crash_in_transaction, stage, job)
+                stage.waits.in_background(f"the send of {job.name}", sending.crash_in_transaction, stage, job)
             else:
                 send = partial(sending.send_in_transaction, stage, job, sender, self.ending)
-                stage.in_background(f"the send of {job.name}", send)
+                stage.waits.in_background(f"the send of {job.name}", send)
 
 
 @action(weight=5)
@@ -236,9 +236,9 @@ class Recall(ServiceAction):
         (receipt,) = await sending.send_with_producer(stage, [job], sender, "send")
 
         async def is_gone() -> bool:
-            return all(each.id != receipt.id for each in await stage.mq.admin.timers(job.topic))
+            return all(each.id != receipt.id for each in await stage.operator.mq.admin.timers(job.topic))
 
-        await stage.command("recall", partial(sender.producer.recall, receipt), is_gone)
+        await stage.operator.command("recall", partial(sender.producer.recall, receipt), is_gone)
 
 
 # Other ways to consume
@@ -250,30 +250,19 @@ class Broadcast(Action):
 
     async def run(self, stage: Stage) -> None:
         topic, began = f"cache{len(stage.journal.actions)}", trio.current_time()
+        stage.uses(topic)
         heard: list[list[int]] = [[], []]
 
-        @asynccontextmanager
-        async def listen(numbers: list[int]) -> AsyncIterator[None]:
-            async def note(message: Received) -> None:
-                numbers.append(int(message.properties["number"]))
+        async def note(numbers: list[int], message: Received) -> None:
+            numbers.append(int(message.properties["number"]))
 
-            options = {"mode": "broadcast", "start": Start.FIRST, "filter": Sql("number > 0")}
-            async with (
-                trimq.connect(**stage.cluster.login("shop")) as mq,
-                mq.subscribe(topic, group=topic, **options) as consumer,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(consumer.run, note)
-                yield
-                consumer.stop()
-
-        sender = await stage.sender()
-        listeners = [await stage.spawn("listener", partial(listen, numbers)) for numbers in heard]
+        sender, options = await stage.sender(), {"mode": "broadcast", "filter": Sql("number > 0")}
+        listeners = [await stage.start_consumer(partial(note, numbers), topic, **options) for numbers in heard]
         for number in range(5):
             message = Message.of(topic, "stale", properties={"number": str(number)})
-            await stage.command("send", partial(sender.producer.send, message))
+            await stage.operator.command("send", partial(sender.producer.send, message))
             await trio.sleep(0.5)
-        await stage.until("a broadcast", lambda: all({1, 2, 3, 4} <= set(numbers) for numbers in heard))
+        await stage.waits.until("a broadcast", lambda: all({1, 2, 3, 4} <= set(numbers) for numbers in heard))
         for listener in listeners:
             await listener.stop()
         stage.journal.expect("a broadcast", [sorted(numbers) for numbers in heard], [[1, 2, 3, 4]] * 2, since=began)
@@ -283,28 +272,20 @@ class Broadcast(Action):
 class Request(Action):
     async def run(self, stage: Stage) -> None:
         topic, began = f"quotes{len(stage.journal.actions)}", trio.current_time()
+        stage.uses(topic)
         replies: dict[int, str] = {}
 
-        @asynccontextmanager
-        async def respond() -> AsyncIterator[None]:
-            async def answer(request: Received) -> None:
-                await trio.sleep(1 - int(request.text) / 4)
-                await request.reply(request.body)
-
-            async with (
-                trimq.connect(**stage.cluster.login("shop")) as mq,
-                mq.subscribe(topic, group=topic, start=Start.FIRST) as consumer,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(consumer.run, answer)
-                yield
-                consumer.stop()
+        async def answer(request: Received) -> None:
+            await trio.sleep(1 - int(request.text) / 4)  # the replies overtake each other
+            await request.reply(request.body)
 
         async def request(number: int) -> None:
-            replies[number] = (await stage.command("request", partial(sender.mq.request, topic, str(number)))).text
+            replies[number] = (
+                await stage.operator.command("request", partial(sender.mq.request, topic, str(number)))
+            ).text
 
         sender = await stage.sender()
-        responder = await stage.spawn("responder", respond)
+        responder = await stage.start_consumer(answer, topic)
         async with trio.open_nursery() as nursery:
             for number in range(3):
                 nursery.start_soon(request, number)
@@ -316,13 +297,13 @@ class Request(Action):
 class UpdateTable(Action):
     async def run(self, stage: Stage) -> None:
         number, sender = len(stage.journal.actions), await stage.sender()
-        if "prices" not in stage.tables:
-            await stage.command(
-                "create_topic", partial(stage.mq.admin.create_topic, "prices", queues=2, compacted=True)
-            )
-            stage.tables.append("prices")
+        operator = stage.operator
+        if not stage.prices:
+            stage.uses("prices")
+            await operator.command("create_topic", partial(operator.mq.admin.create_topic, "prices", compacted=True))
         for key, value in ("tea", number), (f"lamp-{number}", 1), ("rug", 2), ("rug", ""), ("tea", number + 1):
-            await stage.command("send", partial(sender.producer.send, Message.of("prices", str(value), keys=[key])))
+            await operator.command("send", partial(sender.producer.send, Message.of("prices", str(value), keys=[key])))
+        stage.prices |= {"tea": str(number + 1), f"lamp-{number}": "1"}
 
 
 # Deploying
@@ -346,7 +327,10 @@ class Deploy(Action):
                 services = tuple(replace(each, mode=self._next_mode(each.mode)) for each in services)
             fleet.release = replace(fleet.release, services=services, retry_delays=self.retry_delays, cron=self.cron)
             fleet.size = self.workers
+            stage.journal.end_cron_period()
             await fleet.replace()
+            if self.cron == EVERY_20_S:
+                stage.journal.cron_periods.append(Span())
 
     def _next_mode(self, mode: str) -> str:
         for modes in UNORDERED, ORDERED:
@@ -363,15 +347,14 @@ class Backlog(Send):
         await stage.fleet.changing.acquire()
         stage.journal.begin_break()
         await stage.fleet.stop()
-        await stage.until("the workers' exit", lambda: not stage.is_waiting_for("the stop of"))
+        await stage.waits.until_done("the stop of")
 
     async def run(self, stage: Stage) -> None:
         journal = stage.journal
         await super().run(stage)
         await stage.until_all_is_sent()
         began, earlier_runs = trio.current_time(), len(journal.runs)
-        topics = [stage.program.topic(number) for number in range(len(stage.program.services))]
-        lags = {topic: await stage.lag(topic) for topic in topics}
+        lags = {topic: await stage.operator.lag(topic) for topic in stage.program.topics}
         await stage.fleet.fill()
         stage.fleet.changing.release()
         journal.end_break()
@@ -406,32 +389,17 @@ class AddGroup(ServiceAction):
             nonlocal received
             received += 1
 
-        @asynccontextmanager
-        async def consume(call: str, source: str) -> AsyncIterator[None]:
-            async with (
-                trimq.connect(**stage.cluster.login("shop")) as mq,
-                getattr(mq, call)(source, group=group, start=start) as consumer,
-                trio.open_nursery() as nursery,
-            ):
-                if is_draining:
-                    nursery.start_soon(consumer.run, count)
-                yield
-                consumer.stop()
-
-        is_draining = False
-        trial = await stage.spawn(
-            "consumer", partial(consume, self.first, f"*{topic}" if self.first_by_pattern else topic)
-        )
+        source = f"*{topic}" if self.first_by_pattern else topic
+        trial = await stage.start_consumer(None, source, self.first, group=group, start=start)
         await trio.sleep(1)
         await trial.stop()
-        lag = await stage.ask("the lag", partial(stage.mq.admin.lag, group))
+        lag = await stage.operator.ask("the lag", partial(stage.operator.mq.admin.lag, group))
         if not lag.queues:  # it has not got as far as a subscription
             return
-        is_draining = True
-        drain = await stage.spawn("consumer", partial(consume, self.then, topic))
+        drain = await stage.start_consumer(count, topic, self.then, group=group, start=start)
         await trio.sleep(POLL_S)
-        with stage.waiting_for(f"the lag of {group} to be 0"):
-            while await stage.lag(group):  # noqa: ASYNC110
+        with stage.waits.waiting_for(f"the lag of {group} to be 0"):
+            while await stage.operator.lag(group):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         await drain.stop()
         stage.journal.expect("the lag of a new group", lag.messages, received, since=began, topic=topic)
@@ -452,17 +420,17 @@ class Redrive(WhenQuiet):
     async def run(self, stage: Stage) -> None:
         topic = stage.program.topic(self.service)
         for job in stage.journal.jobs_of(topic):
-            if job.behaviour in ("always fails", "is rejected", "kills its worker"):
-                job.behaviour = "succeeds"
+            if job.behaviour in ("always fails", "is rejected", "kills its worker") and not job.is_repaired:
+                job.is_repaired = True
                 job.round += 1
 
         async def redrive() -> None:
-            async with stage.mq.admin.dead_letters(topic) as letters:
+            async with stage.operator.mq.admin.dead_letters(topic) as letters:
                 errors = [done.error async for done in letters.redrive() if done.error]
-            if errors and await stage.has_topic(topic):  # the letters of a deleted topic have nowhere to go
+            if errors and await stage.operator.has_topic(topic):  # the letters of a deleted topic have nowhere to go
                 raise errors[0]
 
-        await stage.command("redrive", redrive)
+        await stage.operator.command("redrive", redrive)
         await stage.until_quiet()
 
 
@@ -474,10 +442,10 @@ class Reset(WhenQuiet):
             job.round += 1
 
         async def reset() -> None:
-            if await stage.has_topic(topic):
-                await stage.mq.admin.reset(topic, topic, to=Start.FIRST)
+            if await stage.operator.has_topic(topic):
+                await stage.operator.mq.admin.reset(topic, topic, to=Start.FIRST)
 
-        await stage.command("reset", reset)
+        await stage.operator.command("reset", reset)
         await stage.until_quiet()
 
 
@@ -486,16 +454,23 @@ class Pause(Send):
     """Jobs arrive while their consumer group is paused."""
 
     async def run(self, stage: Stage) -> None:
-        admin, group = stage.mq.admin, stage.program.topic(self.service)
+        admin, group = stage.operator.mq.admin, stage.program.topic(self.service)
 
         async def is_enabled(wanted: bool) -> bool:
             return (await admin.group_info(group)).enabled == wanted
 
         stage.journal.begin_break(group)
-        await stage.command("pause", partial(admin.update_group, group, enabled=False), partial(is_enabled, False))
+        await stage.operator.command(
+            "pause", partial(admin.update_group, group, enabled=False), partial(is_enabled, False)
+        )
+        earlier_jobs = len(stage.journal.jobs)
         await super().run(stage)
         await trio.sleep(8)
-        await stage.command("resume", partial(admin.update_group, group, enabled=True), partial(is_enabled, True))
+        jobs = [job for job in list(stage.journal.jobs.values())[earlier_jobs:] if job.topic == group]
+        stage.journal.expect("runs during a pause", sum(len(job.runs) for job in jobs), 0, topic=group)
+        await stage.operator.command(
+            "resume", partial(admin.update_group, group, enabled=True), partial(is_enabled, True)
+        )
         stage.journal.end_break()
 
 
@@ -504,10 +479,11 @@ class Configure(ServiceAction):
     what: str = one_of("topic", "retention", "schedule")
 
     async def run(self, stage: Stage) -> None:
-        admin, number = stage.mq.admin, len(stage.journal.actions)
+        admin, number = stage.operator.mq.admin, len(stage.journal.actions)
         topic = f"settings{number}"
+        stage.uses(topic)
 
-        exists = partial(stage.has_topic, topic)
+        exists = partial(stage.operator.has_topic, topic)
 
         async def has_retention() -> bool:
             return all(each.retention.age for each in (await admin.topic_info(topic)).brokers.values())
@@ -515,12 +491,12 @@ class Configure(ServiceAction):
         async def has_schedule() -> bool:
             return bool(await admin.schedules(topic))
 
-        await stage.command("create_topic", partial(admin.create_topic, topic, queues=2), exists)
+        await stage.operator.command("create_topic", partial(admin.create_topic, topic, queues=2), exists)
         if self.what == "retention":
-            await stage.command("set_retention", partial(admin.set_retention, topic, age="20s"), has_retention)
+            await stage.operator.command("set_retention", partial(admin.set_retention, topic, age="20s"), has_retention)
         if self.what == "schedule":
-            repeat = partial(stage.mq.repeat, topic, "report", name="yearly", cron="0 0 1 1 *")
-            await stage.command("repeat", repeat, has_schedule)
+            repeat = partial(stage.operator.mq.repeat, topic, "report", name="yearly", cron="0 0 1 1 *")
+            await stage.operator.command("repeat", repeat, has_schedule)
 
 
 @action(weight=6)
@@ -533,10 +509,14 @@ class MoveQueue(ServiceAction):
 
     async def run(self, stage: Stage) -> None:
         async def move() -> None:
-            placement = await Placement.of(stage.mq.admin.session, stage.program.topic(self.service))
+            placement = await Placement.of(stage.operator.mq.admin.session, stage.program.topic(self.service))
             await placement.change(placement.moved(self.queue, stage.cluster.group(self.to)))
 
-        await stage.command("move", move)
+        async def has_moved() -> bool:
+            placement = await Placement.of(stage.operator.mq.admin.session, stage.program.topic(self.service))
+            return placement.owners[self.queue] == stage.cluster.group(self.to)
+
+        await stage.operator.command("move", move, has_moved)
 
 
 @action(weight=8)
@@ -547,9 +527,9 @@ class SetQuotas(Action):
         return program.layout.accounts and program.layout.level >= 7
 
     async def run(self, stage: Stage) -> None:
-        admin, began = stage.mq.admin, trio.current_time()
-        await stage.command("set_quotas", partial(admin.set_quotas, "shop", {"send_rate": 4096}))
-        await stage.command("set_quotas", partial(admin.set_quotas, "guest", {"topics": 1}))
+        admin, began = stage.operator.mq.admin, trio.current_time()
+        await stage.operator.command("set_quotas", partial(admin.set_quotas, "shop", {"send_rate": 4096}))
+        await stage.operator.command("set_quotas", partial(admin.set_quotas, "guest", {"topics": 1}))
         guest = await stage.spawn("guest", partial(trimq.connect, **stage.cluster.login("guest")))
 
         async def create(topic: str) -> str:
@@ -562,6 +542,7 @@ class SetQuotas(Action):
             return "created"
 
         for topic, truth in ("guest-1", "created"), ("guest-2", "refused"):
-            answer = await stage.command("create_topic", partial(create, topic))
+            stage.uses(topic)
+            answer = await stage.operator.command("create_topic", partial(create, topic))
             stage.journal.expect("a topic within a quota", answer, truth, since=began)
         await guest.stop()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +26,8 @@ SHUTDOWN_TIMEOUT_S = 600
 WANTED_TAGS = ("paid", "refunded")
 OUTPUT_TOPIC = "receipts"
 CRON_TOPIC = "report"
-EVERY_20_S = "*/20 * * * * *"
+CRON_PERIOD_S = 20
+EVERY_20_S = f"*/{CRON_PERIOD_S} * * * * *"
 
 
 @dataclass(frozen=True)
@@ -37,32 +39,42 @@ class Release:
     cron: str | None = None
 
 
+class BankIsClosed(Exception):
+    pass
+
+
 async def work(stage: Stage, service: Service, name: str, copy: int, message: Received) -> str:
     """Handle a job as its `behaviour` says."""
     journal = stage.journal
     job, attempt = journal.jobs[name], message.attempt
     if job.queue is None and attempt == 1 and copy not in job.abandoned:  # the outbox gives no receipt
         job.queue, job.stored = message.queue, (message.stored_ms - START_MS) / 1000
-    run = Run(job, copy, attempt, HOST.get(), job.round, is_popped="push" not in service.mode)
+    run = Run(job, copy, attempt, HOST.get(), job.round, "push" not in service.mode, message.queue.group)
+    behaviour = "succeeds" if job.is_repaired else job.behaviour
     job.all_runs.append(run)
     journal.runs.append(run)
+    if not service.is_task:
+        journal.expect("a tag", message.tag, job.tag, job=job)
+    if service.mode != "lite":
+        journal.expect("an order key", message.order_key, job.key, job=job)
     journal.progress(f"{run.host} starts {name}/{copy} of {job.topic}, key {job.key}, attempt {attempt}")
     try:
         await trio.sleep(job.takes_s)
-        if job.behaviour == "kills its worker":
+        if behaviour == "kills its worker":
+            run.outcome = "killed its worker"
             await stage.fleet.kill(run.host)
-        if job.behaviour == "hangs once" and attempt == 1:
+        if behaviour == "hangs once" and attempt == 1:
             run.outcome = "failed"
             await trio.sleep_forever()
-        if job.behaviour == "suspends once" and not any(each.outcome == "suspended" for each in job.all_runs):
+        if behaviour == "suspends once" and not any(each.outcome == "suspended" for each in job.all_runs):
             run.outcome = "suspended"
             raise Suspend
-        if job.behaviour == "is rejected":
-            run.outcome = "failed"
+        if behaviour == "is rejected":
+            run.outcome = "rejected"
             raise DeadLetter("no such order")
-        if attempt <= {"fails once": 1, "fails twice": 2, "always fails": 99}.get(job.behaviour, 0):
+        if attempt <= {"fails once": 1, "fails twice": 2, "always fails": 99}.get(behaviour, 0):
             run.outcome = "failed"
-            raise ValueError("the bank is closed")
+            raise BankIsClosed
         run.outcome = "finished"
         return name
     finally:
@@ -137,9 +149,12 @@ class Application:
             return body if service.has_output else None
 
     def _declare_cron_task(self, cron: str | None) -> None:
-        @self.app.task(topic=CRON_TOPIC, until_done=False, **({"cron": cron} if cron else {}))
+        options: dict[str, Any] = {"cron": cron} if cron else {}
+
+        @self.app.task(topic=CRON_TOPIC, until_done=self._stage.program.layout.level >= 7, **options)
         async def report(message: Received = injected) -> None:
-            self._stage.occurrences.append((message.properties["SCHEDULED_FOR"], trio.current_time()))
+            due = datetime.fromisoformat(message.properties["SCHEDULED_FOR"]).timestamp() - START_MS / 1000
+            self._stage.journal.cron_runs[round(due)].append(trio.current_time())
 
     def _open_consumer(self, topic: str, service: Service) -> Any:
         mq, options = self.app.mq, consumer_options(service)

@@ -107,7 +107,7 @@ class TransferLeader(GroupEvent):
         return super().fits(program) and program.layout.replication != "single"
 
     async def strike(self, stage: Stage, leader: Machine) -> None:
-        await stage.ask("a transfer", partial(stage.mq.admin.transfer_leader, leader.group))
+        await stage.operator.command("a transfer", partial(stage.operator.mq.admin.transfer_leader, leader.group))
 
 
 @event(weight=12)
@@ -125,9 +125,9 @@ class Promote(GroupEvent):
 
         async def promote() -> None:
             if stage.sim.leader(leader.group) is None:
-                await stage.mq.admin.promote_master(leader.group, node)
+                await stage.operator.mq.admin.promote_master(leader.group, node)
 
-        await stage.ask("a promotion", promote)
+        await stage.operator.insist("a promotion", promote)
         await leader.start()
 
 
@@ -190,7 +190,9 @@ class Outage(BrokerEvent):
             if stage.sim.leader(group) is None:
                 statuses = [each.replicas()[0].replicator.status() for each in stage.cluster.machines[group]]
                 longest = max(statuses, key=lambda status: status.last)
-                await stage.ask("a promotion", partial(stage.mq.admin.promote_master, group, longest.node_id))
+                await stage.operator.insist(
+                    "a promotion", partial(stage.operator.mq.admin.promote_master, group, longest.node_id)
+                )
 
 
 @event(weight=7)
@@ -218,7 +220,9 @@ class ExpireLog(BrokerEvent):
     async def disturb(self, stage: Stage, occurrence: Occurrence) -> None:
         cluster = stage.cluster
         occurrence.groups += cluster.machines
-        await stage.ask("the filler's topic", partial(stage.mq.admin.create_topic, "filler", queues=1))
+        await stage.operator.command(
+            "the filler's topic", partial(stage.operator.mq.admin.create_topic, "filler", queues=1)
+        )
         await self._fill_segments(stage)
         cluster.settings["reserved_s"] = self.RETENTION_S
         await cluster.restart_in_turn()
@@ -229,10 +233,10 @@ class ExpireLog(BrokerEvent):
         await cluster.restart_in_turn()
 
     async def _fill_segments(self, stage: Stage) -> None:
-        async with stage.mq.producer() as producer:
+        async with stage.operator.mq.producer() as producer:
             for group in list(stage.cluster.machines) * 4:
                 filler = Message.of("filler", stage.sim.rng.randbytes(SEGMENT_BYTES // 3))
-                await stage.ask("a filler", partial(producer.send, filler, queue=Queue("filler", group, 0)))
+                await stage.operator.insist("a filler", partial(producer.send, filler, queue=Queue("filler", group, 0)))
         for machine in stage.cluster.all_machines():
             for replica in machine.replicas():
                 await replica.store.snapshot()  # as it would within three days
@@ -243,23 +247,25 @@ class ExpireLog(BrokerEvent):
 class BackUpAndRestore(Event):
     """The application is stopped, and moves to a new cluster with a backup of the old one."""
 
-    lock = "backup"
-
     async def run(self, stage: Stage, occurrence: Occurrence) -> None:
         THREADS_IN_PLACE.set(True)
-        cluster, admin, accounts = stage.cluster, stage.mq.admin, stage.program.layout.accounts
+        cluster, admin, accounts = stage.cluster, stage.operator.mq.admin, stage.program.layout.accounts
         async with stage.alone():
-            await stage.until("its sends", lambda: not stage.is_waiting_for("the send of"))
-            with stage.waiting_for("open transactions"):
-                while (await stage.ask("transactions", admin.transactions)).open:  # noqa: ASYNC110
+            await stage.waits.until_done("the send of")
+            with stage.waits.waiting_for("open transactions"):
+                while (await stage.operator.command("transactions", admin.transactions)).open:  # noqa: ASYNC110
                     await trio.sleep(2)
             had_relay, waiting = stage.relay is not None, stage.cancel_result_waits()
             await stage.stop_application()
             occurrence.groups += cluster.machines
             folder = stage.folder / f"backup-{len(stage.journal.events)}"
-            await stage.ask("a backup", lambda: save(stage.mq, folder, (), _quietly, accounts=accounts))
+            await stage.operator.command(
+                "a backup", lambda: save(stage.operator.mq, folder, (), _quietly, accounts=accounts)
+            )
             await stage.replace_cluster()
-            await stage.ask("a restore", lambda: restore(stage.mq, folder, (), {}, _quietly, accounts=accounts))
+            await stage.operator.command(
+                "a restore", lambda: restore(stage.operator.mq, folder, (), {}, _quietly, accounts=accounts)
+            )
             await stage.start_application()
             if had_relay:
                 await stage.start_relay()
@@ -290,8 +296,10 @@ class AddQueues(TopicEvent):
 
     async def run(self, stage: Stage, occurrence: Occurrence) -> None:
         occurrence.topic = stage.program.topic(self.service)
-        if await stage.ask("the topics", partial(stage.has_topic, occurrence.topic)):
-            await stage.ask("more queues", partial(stage.mq.admin.update_topic, occurrence.topic, queues=self.QUEUES))
+        if await stage.operator.command("the topics", partial(stage.operator.has_topic, occurrence.topic)):
+            await stage.operator.command(
+                "more queues", partial(stage.operator.mq.admin.update_topic, occurrence.topic, queues=self.QUEUES)
+            )
 
 
 @event(weight=3)
@@ -304,8 +312,8 @@ class DeleteTopic(TopicEvent):
 
     async def run(self, stage: Stage, occurrence: Occurrence) -> None:
         occurrence.topic = stage.program.topic(self.service)
-        if await stage.ask("the topics", partial(stage.has_topic, occurrence.topic)):
-            await stage.ask("a deletion", partial(stage.mq.admin.delete_topic, occurrence.topic))
+        if await stage.operator.command("the topics", partial(stage.operator.has_topic, occurrence.topic)):
+            await stage.operator.command("a deletion", partial(stage.operator.mq.admin.delete_topic, occurrence.topic))
 
 
 # The application's processes
@@ -377,7 +385,7 @@ class SendPoison(Event):
         async def send() -> None:
             await sending.send_one(stage, job, await stage.sender(), idempotent=True)
 
-        stage.in_background(f"the send of {job.name}", send)
+        stage.waits.in_background(f"the send of {job.name}", send)
 
 
 @event(weight=2)

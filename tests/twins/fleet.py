@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from tests.twins.application import Application, Release
+from tests.twins.journal import Span
 from trimq.sim import SimProcess
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class Fleet:
         stage = self._stage
         while len(self.workers) < self.size:
             worker = await stage.spawn("worker", lambda: Application(stage, self.release).worker())
+            stage.journal.starts.append(trio.current_time())
             if worker.up:
                 self.workers.append(worker)
 
@@ -41,7 +43,7 @@ class Fleet:
         old, self.workers = self.workers, []
         await self.fill()
         for worker in old:
-            self._stage.in_background(f"the stop of {worker.ip}", self._stop, worker)
+            self._stage.waits.in_background(f"the stop of {worker.ip}", self._stop, worker)
 
     async def stop(self) -> None:
         """Stop all workers, and wait for them. The caller holds `changing`."""
@@ -51,9 +53,11 @@ class Fleet:
                 nursery.start_soon(self._stop, worker)
 
     async def _stop(self, worker: SimProcess) -> None:
+        stop = Span()
         await worker.stop()
+        stop.end = trio.current_time()
         self._stage.journal.progress(f"{worker.ip} has exited")
-        self._stage.journal.stops.append((worker.ip, trio.current_time()))
+        self._stage.journal.stops.append((worker.ip, stop))
 
     async def kill(self, host: str, *, power: bool = False) -> None:
         (worker,) = (each for each in self._stage.sim.processes if each.ip == host)
@@ -61,7 +65,7 @@ class Fleet:
             self._stage.journal.progress(f"{host} is killed")
             self._stage.journal.kills.append((host, trio.current_time()))
             self.workers = [each for each in self.workers if each is not worker]
-            self._stage.in_background("the restart of a worker", self._restart)
+            self._stage.waits.in_background("the restart of a worker", self._restart)
         await worker.kill(power=power)
 
     async def _restart(self) -> None:

@@ -11,7 +11,6 @@ from tests.twins.actions import ACTIONS, MoveQueue, Send, SendTwice, SetQuotas, 
 from tests.twins.events import EVENTS, Promote, RaiseLevel
 from tests.twins.program import Layout, Part, Program, Service, Step
 
-
 CANNOT_MEET = {
     (SendTwice, RaiseLevel),  # idempotency keys and quotas need the level
     (SetQuotas, RaiseLevel),

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING
 
 import trio
 
+from tests.twins.program import ATTEMPTS, Service, Step
 from trimq import Queue
-
-if TYPE_CHECKING:
-    from tests.twins.program import Service, Step
 
 
 @dataclass(eq=False)
@@ -36,6 +34,8 @@ class Run(Span):
     host: str
     round: int
     is_popped: bool
+    group: str
+    """The replica group that delivered it."""
     outcome: str = "interrupted"
 
 
@@ -52,6 +52,7 @@ class Job:
     behaviour: str = "succeeds"
     delay_s: float = 0.0
     has_delay_level: bool = False
+    is_idempotent: bool = False
     is_wanted: bool = True
     """False if it is recalled, or its consumer's filter drops it."""
     is_intruder: bool = False
@@ -72,6 +73,8 @@ class Job:
     """The tries with an unknown outcome that could not be repeated safely. They may run, beside the job."""
     round: int = 0
     """The number of resets and redrives that were meant to run it again."""
+    is_repaired: bool = False
+    """Whether its handler succeeds from now on."""
     all_runs: list[Run] = field(default_factory=list)
     outputs: list[str] = field(default_factory=list)
 
@@ -92,8 +95,29 @@ class Job:
         return [run for run in self.all_runs if run.copy not in self.abandoned]
 
     @property
-    def ended(self) -> float:
-        return max((run.end for run in self.runs), default=inf)
+    def first_round(self) -> list[Run]:
+        return [run for run in self.runs if run.round == 0]
+
+    @property
+    def finished(self) -> int:
+        return sum(run.outcome == "finished" for run in self.runs)
+
+    @property
+    def _last_runs(self) -> list[Run]:
+        """The runs after which no other was needed."""
+        is_last = {"finished": 1, "rejected": 1, "failed": ATTEMPTS}
+        return [run for run in self.first_round if run.attempt >= is_last.get(run.outcome, inf)]
+
+    @property
+    def has_last_run(self) -> bool:
+        return bool(self._last_runs)
+
+    @property
+    def settled(self) -> float:
+        """When it first needed no further run, or else when its last run ended."""
+        if self._last_runs:
+            return min(run.end for run in self._last_runs)
+        return max((run.end for run in self.first_round), default=inf)
 
 
 @dataclass(eq=False)
@@ -128,8 +152,16 @@ class Journal:
         """When the program had paused a topic's group, or had stopped all workers."""
         self.kills: list[tuple[str, float]] = []
         """The workers that were killed, and when."""
-        self.stops: list[tuple[str, float]] = []
-        """The workers that were told to stop, and when they exited."""
+        self.starts: list[float] = []
+        """When workers started."""
+        self.stops: list[tuple[str, Span]] = []
+        """The workers that were told to stop, until they had exited."""
+        self.cron_periods: list[Span] = []
+        """When the cron task was to run every few seconds."""
+        self.cron_runs: defaultdict[int, list[float]] = defaultdict(list)
+        """When each of its occurrences has run."""
+        self.creations: dict[str, Span] = {}
+        """When the program first used each topic that did not exist at its start."""
         self.entries: dict[tuple[str, str], Entry] = {}
         """The lines of the ledger that were known at once, by field and subject."""
         self.last_progress = 0.0
@@ -153,6 +185,11 @@ class Journal:
             name = f"{subject} ({number})"
         self.entries[field, name] = Entry(value, start=now if since is None else since, end=now, **about)
 
+    def enter_job(self, field: str, job: Job, value: object, *, end: float | None = None, suffix: str = "") -> None:
+        if end is None:
+            end = max((run.end for run in job.runs), default=inf)
+        self.entries[field, job.name + suffix] = Entry(value, job, job.topic, start=job.created, end=end)
+
     def expect(self, subject: str, value: object, truth: object, **about: object) -> None:
         if value != truth:
             self.enter("untrue", subject, f"{value}, instead of {truth}", **about)
@@ -172,6 +209,10 @@ class Journal:
 
     def end_break(self) -> None:
         self.breaks[-1][1].end = trio.current_time()
+
+    def end_cron_period(self) -> None:
+        for period in self.cron_periods:
+            period.end = min(period.end, trio.current_time())
 
     def jobs_of(self, topic: str) -> list[Job]:
         return [job for job in self.jobs.values() if job.topic == topic]

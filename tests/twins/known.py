@@ -1,6 +1,6 @@
 """The differences that a redesign will remove. Each redesign empties its part of this list.
 
-An entry accepts no more than its fault causes. `test_known.py` fails when its example no longer shows it.
+An entry accepts no more than its fault causes. It has an example in `test_known.py`, which fails once that is fixed.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.twins import events
-from tests.twins.excuses import FAILURES, WORK, Case
-from tests.twins.program import Program
+from tests.twins import actions, events
+from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
+from tests.twins.excuses import waited_too_long_s
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,6 @@ class Known:
     name: str
     fields: tuple[str, ...]
     applies: Callable[[Case], object]
-    example: Program | None
 
     def __str__(self) -> str:
         return f"[{self.redesign}] {self.name}"
@@ -29,20 +28,12 @@ class Known:
 KNOWN: list[Known] = []
 
 
-def known(redesign: str, fields: tuple[str, ...], example: Program | None = None) -> Callable[[Callable], None]:
-    def register(applies: Callable[[Case], object]) -> None:
-        KNOWN.append(Known(redesign, applies.__name__.replace("_", " "), fields, applies, example))
-
-    return register
+def known(redesign: str, fields: tuple[str, ...]) -> Callable[[Callable[[Case], object]], None]:
+    return lambda applies: KNOWN.append(Known(redesign, applies.__name__.replace("_", " "), fields, applies))
 
 
 def known_as(case: Case) -> str | None:
     return next((str(each) for each in KNOWN if case.field in each.fields and each.applies(case)), None)
-
-
-def _outages(case: Case) -> list:
-    """Return the events that it has met, and in which a replica group had no leader."""
-    return case.met(events.BrokerEvent)
 
 
 # One runner
@@ -50,113 +41,180 @@ def _outages(case: Case) -> list:
 
 @known("runner", ("waited",))
 def suspects_run_in_single_file(case: Case) -> bool:
-    """The job has waited while others of its service ran, after a crash."""
-    job, entry = case.job, case.difference.entry
-    crashes = [at for _, at in case.journal.kills if at < entry.end]
-    others = [run for run in case.journal.runs if run.job is not job and run.job.topic == job.topic]
-    work_s = sum(run.end - run.start for run in others if crashes and run.overlaps(crashes[0], entry.end))
-    return work_s > 0 and case.waited_too_long_s() <= work_s
+    entry = case.difference.entry
+    crashes = [at for _, at in case.journal.kills] + [each.start for each in case.happened(events.StallWorker)]
+    crashes += [each.start for each in case.happened(events.Outage) if each.step.seconds >= 20]
+    first_crash = min(crashes, default=entry.end)
+    others = [run for run in case.journal.runs if run.job is not case.job and run.job.topic == case.job.topic]
+    work_s = sum(
+        run.end - run.start for run in others if first_crash < run.start and run.overlaps(entry.start, entry.end)
+    )
+    return waited_too_long_s(case) <= work_s
 
 
 @known("runner", WORK)
-def crash_of_another_service_uses_attempts(case: Case) -> bool:
+def crash_of_another_service_makes_a_dead_letter(case: Case) -> bool:
     poisons = [job for job in case.journal.jobs.values() if job.is_intruder and job.topic != case.job.topic]
-    deadly = [run for job in poisons for run in job.runs]
-    return any(
-        run.host == other.host and run.overlaps(other.end, other.end) for run in case.job.runs for other in deadly
-    )
+    deaths = {(run.host, round(run.end, 2)) for job in poisons for run in job.runs}
+    return sum((run.host, round(run.end, 2)) in deaths for run in case.job.runs) >= 2
+
+
+@known("runner", ("untrue",))
+def push_consumer_that_was_cut_off_runs_a_deleted_topic(case: Case) -> bool:
+    stalls, deletions = case.happened(events.StallWorker, events.Outage), case.happened(events.DeleteTopic)
+    was_cut_off = any(stall.overlaps(each.start, each.end) for stall in stalls for each in deletions)
+    return "had been deleted" in case.difference.entry.value and was_cut_off
 
 
 @known("runner", ("failed start",))
-def worker_cannot_start_in_a_short_outage(case: Case) -> object:
-    return case.difference.entry.value == "NoRoute" and _outages(case)
+def consumer_cannot_open_in_a_short_outage(case: Case) -> object:
+    return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
 
 
 # What became of a job
 
 
 @known("jobs", ("no result",))
-def wait_for_a_deleted_job_does_not_end(case: Case) -> object:
-    return [each for each in case.met(events.DeleteTopic) if each.topic == case.job.topic]
+def wait_for_a_removed_job_does_not_end(case: Case) -> bool:
+    return not case.job.has_last_run and bool(case.met(events.DeleteTopic) or case.program.layout.level < 7)
 
 
 # One directory
 
 
 @known("directory", ("topic",))
-def new_topic_misses_a_replica_group(case: Case) -> object:
-    if case.difference.disturbed is None or case.difference.calm is None:
+def new_topic_misses_a_replica_group(case: Case) -> bool:
+    if not (case.difference.calm and case.difference.disturbed):
         return False
     calm, disturbed = case.values()
-    is_missing_one = disturbed.keys() < calm.keys()
-    are_alike = all(share.attributes == calm[group].attributes for group, share in disturbed.items() if group in calm)
-    return (
-        is_missing_one
-        and are_alike
-        and case.happened(events.BrokerEvent, events.RestartNameServers, events.DeleteTopic)
+    are_alike = all(group in calm and share.attributes == calm[group].attributes for group, share in disturbed.items())
+    creation = case.journal.creations.get(case.subject)
+    obstacles = case.happened(events.BrokerEvent, events.RestartNameServers)
+    was_hindered = creation and any(each.overlaps(creation.start - 1, creation.end) for each in obstacles)
+    return are_alike and len(disturbed) < len(calm) and bool(was_hindered or case.happened(events.DeleteTopic))
+
+
+@known("directory", ("failed send", *KEYS))
+def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
+    if case.field == "failed send":
+        return "cannot be created here automatically" in case.detail and case.happened(events.DeleteTopic)
+    return case.has_changed_queue and any(
+        each.start < case.next_job.stored for each in case.happened(events.DeleteTopic)
     )
 
 
-@known("directory", ("failed send", "moved key", "overtaken"))
-def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
-    if case.field == "failed send" and "cannot be created here automatically" not in case.difference.entry.detail:
-        return False
-    return [each for each in case.happened(events.DeleteTopic) if each.topic == case.job.topic]
+@known("directory", ("failed start", "stalled"))
+def send_creates_a_deleted_topic_without_its_priorities(case: Case) -> bool:
+    starts = [entry for (field, _), entry in case.journal.entries.items() if field == "failed start"]
+    is_about_a_start = "exists with no priorities" in case.detail or "start of a worker" in str(
+        case.difference.entry.value
+    )
+    return is_about_a_start and any("exists with no priorities" in each.detail for each in starts)
 
 
 @known("directory", ("failed call",))
 def command_fails_in_a_short_outage(case: Case) -> object:
-    return "is down, so the result would be incomplete" in case.difference.entry.detail and _outages(case)
+    return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
 
 
 @known("directory", FAILURES)
 def restarted_name_server_is_believed(case: Case) -> object:
     """It knows of no replica group until that registers, and a producer keeps such an answer for a while."""
-    if "since the name server started" in case.difference.entry.detail:
-        return case.long_outages(within_s=30) and case.happened(events.RestartNameServers)
+    if "since the name server started" in case.detail:
+        return case.outages(within_s=30) and case.happened(events.RestartNameServers)
     return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers)
 
 
-@known("directory", ("moved key", "overtaken"))
-def outage_moves_keys_that_should_stay(case: Case) -> object:
-    """Those of the replica groups that are up, and those of an ordered task."""
-    return case.long_outages(60, within_s=90)
+@known("directory", KEYS)
+def waiting_send_is_overtaken(case: Case) -> object:
+    return case.has_changed_queue and case.next_job.stored < case.job.stored and case.groups_that_lost_their_keys()
 
 
-@known("directory", ("moved key", "overtaken"))
-def senders_disagree_about_new_queues(case: Case) -> object:
-    return [each for each in case.met(events.AddQueues, within_s=90) if each.topic == case.job.topic]
+@known("directory", KEYS)
+def outage_moves_the_keys_of_other_groups(case: Case) -> object:
+    down = case.groups_that_lost_their_keys()
+    return case.has_changed_queue and down and not {case.job.queue.group, case.next_job.queue.group} & down
+
+
+@known("directory", KEYS)
+def outage_moves_the_keys_of_an_ordered_task(case: Case) -> object:
+    return case.has_changed_queue and case.job.service.is_task and case.groups_that_lost_their_keys()
+
+
+@known("directory", ("overtaken",))
+def new_queues_reorder_an_ordered_task(case: Case) -> object:
+    return case.has_changed_queue and case.job.service.is_task and case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
+
+
+@known("directory", KEYS)
+def key_goes_back_and_forth_after_new_queues(case: Case) -> object:
+    return case.has_changed_queue and case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
 
 
 # One position
 
 
+@known("position", ("waited", "late"))
+def slow_handler_stops_its_queue_at_a_rebalance(case: Case) -> bool:
+    entry = case.difference.entry
+    pushed = [run for run in case.journal.runs if run.job.topic == case.job.topic and not run.is_popped]
+    rebalances = [stop.start for _, stop in case.journal.stops] + case.journal.starts
+    rebalances += [each.end for each in case.happened(events.StallWorker, events.Outage, events.AddQueues)]
+    slow = [
+        run
+        for run in pushed
+        if run.overlaps(entry.start, entry.end) and any(run.overlaps(at - 20, at) for at in rebalances)
+    ]
+    excess_s = entry.value - 30 if case.field == "late" else waited_too_long_s(case)
+    return any(run.end - run.start >= excess_s for run in slow)
+
+
 @known("position", ("untrue",))
 def new_group_gets_more_than_its_lag(case: Case) -> bool:
-    if not case.difference.subject.startswith("the lag of a new group"):
-        return False
     entry = case.difference.entry
     steps = [each.step for each in case.journal.actions if each.start == entry.start]
-    return entry.value.startswith("0,") and any(getattr(step, "first_by_pattern", False) for step in steps)
+    is_by_pattern = any(isinstance(step, actions.AddGroup) and step.first_by_pattern for step in steps)
+    return case.subject.startswith("the lag of a new group") and entry.value.startswith("0,") and is_by_pattern
+
+
+@known("position", ("untrue",))
+def lag_omits_a_topic_that_was_deleted(case: Case) -> object:
+    return (
+        case.subject.startswith("the lag")
+        and case.difference.entry.value.startswith("0,")
+        and case.happened(events.DeleteTopic)
+    )
+
+
+@known("position", ("stalled",))
+def lag_counts_the_redriven_letters_of_a_deleted_topic(case: Case) -> bool:
+    redrives = [each for each in case.journal.actions if isinstance(each.step, actions.Redrive)]
+    deletions = case.happened(events.DeleteTopic)
+    return "the lag {" in case.difference.entry.value and any(
+        a.overlaps(b.start, b.end) for a in redrives for b in deletions
+    )
 
 
 @known("position", WORK)
 def restore_loses_attempts_and_repeats_finished_jobs(case: Case) -> bool:
-    if not any(case.job.created < each.end for each in case.happened(events.BackUpAndRestore)):
-        return False
+    restores = [each for each in case.happened(events.BackUpAndRestore) if case.job.created < each.end]
     calm, disturbed = case.values()
-    if case.field == "finished":
-        return disturbed > calm > 0
     if case.field == "dead letters":
         calm, disturbed = ([letter[1:] for letter in letters] for letters in (calm, disturbed))
+    if restores and calm == disturbed:
+        return True
+    jobs = case.journal.jobs_of(case.job.topic)
+    if not any(job.created < each.end <= job.settled + 1 for each in restores for job in jobs if job.runs):
+        return False  # nothing was unfinished at the backup
+    if case.field == "finished":
+        return disturbed > calm > 0
     return set(calm) == set(disturbed) and not Counter(calm) - Counter(disturbed)
 
 
 @known("position", WORK)
 def promotion_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
-    promotions = case.met(events.Promote)
-    was_pushed = any(
-        run.overlaps(each.start, each.end) for run in case.job.runs for each in promotions if not run.is_popped
-    )
+    pushed = [run for run in case.job.runs if not run.is_popped]
+    if not any(run.overlaps(each.start, each.end) for run in pushed for each in case.met(events.Promote)):
+        return False
     calm, disturbed = case.values()
-    return was_pushed and (disturbed == calm + 1 if case.field == "finished" else set(calm) == set(disturbed))
+    return disturbed == calm + 1 if case.field == "finished" else set(calm) == set(disturbed)

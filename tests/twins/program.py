@@ -118,6 +118,10 @@ class Program:
         """Return the name of a service's topic and consumer group."""
         return f"orders{number % len(self.services)}"
 
+    @property
+    def topics(self) -> list[str]:
+        return [self.topic(number) for number in range(len(self.services))]
+
     def is_valid(self) -> bool:
         has_valid_services = all(each == each.made_valid(self.layout) for each in self.services)
         return has_valid_services and all(step.fits(self) for step in self.steps)

@@ -85,6 +85,7 @@ async def until_stored(
 async def send_one(stage: Stage, job: Job, sender: Sender, *, idempotent: bool) -> Receipt:
     """Send it as a task's job, or with `mq.send`."""
     fields = fields_of(job, idempotent=idempotent)
+    job.is_idempotent = idempotent
 
     async def send(copy: int) -> list[Receipt]:
         if job.service.is_task:
@@ -177,18 +178,13 @@ def put_in_outbox(stage: Stage, job: Job, sender: Sender, *, idempotent: bool) -
     job.called = job.stored = trio.current_time()
 
 
-async def wait_for_result(stage: Stage, job: Job, sender: Sender) -> None:
+async def result_of(stage: Stage, job: Job, sender: Sender) -> str:
     while True:
         called = trio.current_time()
         try:
-            result = await sender.tasks[job.topic].job(job.id).result()
+            return await sender.tasks[job.topic].job(job.id).result()
         except JobFailed as failure:
-            result = f"JobFailed: {failure.error_type}"
+            return f"JobFailed: {failure.error_type}"
         except TrimqError as error:
-            failure = type(error).__name__
-            stage.journal.enter("failed call", "result", failure, since=called, job=job, detail=str(error))
+            stage.journal.enter("failed call", "result", type(error).__name__, since=called, detail=str(error))
             await trio.sleep(REPEAT_AFTER_S)
-            continue
-        job.outputs.append(result)
-        stage.journal.progress(f"result of {job.name}: {result}")
-        return

@@ -3,43 +3,30 @@
 from __future__ import annotations
 
 import sqlite3
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import count
-from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 import trimq
-from tests.twins.application import OUTPUT_TOPIC, WANTED_TAGS, Application, Sender
-from tests.twins.cluster import SECRET, Cluster
+from tests.twins.application import CRON_TOPIC, OUTPUT_TOPIC, WANTED_TAGS, Application, Sender
+from tests.twins.cluster import Cluster
 from tests.twins.fleet import Fleet
-from tests.twins.journal import Job, Journal
+from tests.twins.journal import Job, Journal, Span
+from tests.twins.operating import POLL_S, Operator
 from tests.twins.program import Program
-from tests.twins.sending import REPEAT_AFTER_S, wait_for_result
+from tests.twins.sending import REPEAT_AFTER_S, result_of
+from tests.twins.waits import Waits
 from trimq import Start, outbox
-from trimq.admin.accounts import rights_of
-from trimq.admin.placement import Placement
-from trimq.errors import BadRequest, Denied, NotStored, TrimqError, first_cause
+from trimq.errors import TrimqError, first_cause
 from trimq.sim import SimProcess, Simulation
 
-T = TypeVar("T")
-
-POLL_S = 2.0
-STALLED_AFTER_S = 200.0
-"""A wait has failed if nothing has happened for this long. It exceeds every delay that a program asks for."""
-RUNS_MAX = 40
 PATIENT_TIMEOUT_S = 300.0
-NOT_DONE = (NotStored, BadRequest, Denied)
-"""The errors which say that a command has changed nothing."""
-
-
-class Stalled(Exception):
-    """The program waits for something that does not come."""
 
 
 class Stage:
@@ -49,25 +36,22 @@ class Stage:
         self.folder = folder
         self.journal = journal
         self.cluster = Cluster(sim, program.layout)
+        self.waits = Waits(sim, journal, nursery)
+        self.operator = Operator(self.cluster, journal, self.waits)
         self.fleet = Fleet(self)
         self.has_cron_task = any(getattr(step, "cron", None) for step in program.steps)
-        self.occurrences: list[tuple[str, float]] = []
-        """For each run of the cron task: its scheduled time, and when it ran."""
-        self.tables: list[str] = []
+        self.prices: dict[str, str] = {}
+        """What the application has put into its table."""
         self.database = folder / "shop.db"
-        self.mq: trimq.Client
-        """The operator's client."""
         self.senders: dict[str, SimProcess[Sender]] = {}
         self.relay: SimProcess | None = None
         self.turns: defaultdict[tuple[str, str | None], trio.StrictFIFOLock] = defaultdict(trio.StrictFIFOLock)
         """The application sends the jobs of a key one after the other."""
         self.acting = trio.StrictFIFOLock()
         """Held during an action."""
-        self.events_under_way = 0
-        self.may_begin_events = True
-        self.waits: Counter[str] = Counter()
-        """What the program waits for."""
         self._nursery = nursery
+        self._is_moving = False
+        self._first_topics: set[str] = set()
         self._result_waits: dict[Job, trio.CancelScope] = {}
         self._starting = trio.StrictFIFOLock()
         self._outputs_seen: set[tuple[trimq.Queue, int, str]] = set()
@@ -79,63 +63,40 @@ class Stage:
         for _ in range(self.program.layout.groups):
             await self.cluster.add_group()
         await self.cluster.wait_until_whole()
-        await self.connect_operator()
-        if self.program.layout.accounts:
-            await self.create_accounts()
-        for number in range(len(self.program.services)):
-            await self.create_topic(number)
+        await self._nursery.start(self.operator.stay_connected)
+        await self.operator.set_up(self.program)
         with closing(sqlite3.connect(self.database)) as database:
             outbox.create(database)
         async with self.fleet.changing:
             await self.start_application()
         await trio.sleep(POLL_S)
+        self._first_topics = {topic.name for topic in await self.operator.mq.admin.list_topics()}
 
-    async def connect_operator(self) -> None:
-        async def stay_connected(task_status: trio.TaskStatus[trimq.Client]) -> None:
-            with trio.CancelScope() as self.operator_session:
-                async with trimq.connect(**self.cluster.login("root")) as mq:
-                    task_status.started(mq)
-                    await trio.sleep_forever()
-
-        self.mq = await self._nursery.start(stay_connected)
-
-    async def create_accounts(self) -> None:
-        everything = dict.fromkeys(("send", "read", "use", "configure", "create"), ("*",))
-        for name in "shop", "guest":
-            await self.mq.admin.create_account(name, secret=SECRET, rights=rights_of(**everything), log_in=False)
-
-    async def create_topic(self, number: int) -> None:
-        """Create a service's topic, unless its clients do."""
-        admin, service, topic = self.mq.admin, self.program.service(number), self.program.topic(number)
-        if service.mode == "lite":
-            await admin.create_topic(topic, queues=2, lite=True)
-        elif service.topic == "created":
-            await admin.create_topic(topic, queues=2)
-        elif service.topic == "in one group":
-            await admin.create_topic(topic, queues=4, groups=[self.cluster.group(number)])
-        elif service.topic == "logical":
-            placement = await Placement.of(admin.session, topic)
-            await placement.change(await placement.spread(4))
-
-    async def has_topic(self, name: str) -> bool:
-        return any(each.name == name for each in await self.mq.admin.list_topics())
+    def uses(self, topic: str) -> None:
+        """Note that the current action creates this topic, unless it exists."""
+        if topic not in self._first_topics:
+            self.journal.creations.setdefault(topic, self.journal.actions[-1])
 
     async def replace_cluster(self) -> None:
-        self.operator_session.cancel()
         await self.cluster.start_afresh()
-        await self.connect_operator()
+        await self._nursery.start(self.operator.stay_connected)
 
     @asynccontextmanager
     async def alone(self) -> AsyncIterator[None]:
-        """Keep the program, other events and the service manager waiting during the block."""
-        self.events_under_way -= 1
+        """Keep the program, the other events and the service manager waiting during the block."""
         async with self.acting:
-            self.may_begin_events = False
-            await self.until("other events", lambda: not self.events_under_way)
+            self._is_moving = True
+            await self.waits.until_done("the event")
             async with self.fleet.changing:
                 yield
-            self.may_begin_events = True
-        self.events_under_way += 1
+            self._is_moving = False
+
+    @asynccontextmanager
+    async def beside_others(self) -> AsyncIterator[None]:
+        """Run an event, but not while another is `alone`."""
+        await self.waits.until("a restore", lambda: not self._is_moving)
+        with self.waits.waiting_for("the event"):
+            yield
 
     # Processes
 
@@ -151,7 +112,7 @@ class Stage:
 
     async def spawn(self, role: str, block: Callable[[], Any]) -> SimProcess:
         """Start a process, and start it again for as long as it fails."""
-        with self.waiting_for(f"the start of a {role}"):
+        with self.waits.waiting_for(f"the start of a {role}"):
             while True:
                 began = trio.current_time()
                 try:
@@ -180,6 +141,23 @@ class Stage:
             application = Application(self, self.fleet.release)
             self.relay = await self.spawn("relay", partial(application.app.relay, self.database))
 
+    async def start_consumer(self, handler: Callable | None, topic: str, call: str = "subscribe", **options: Any):
+        """Start a process with one consumer. Without a handler, it takes no message."""
+
+        @asynccontextmanager
+        async def consume() -> AsyncIterator[None]:
+            async with (
+                trimq.connect(**self.cluster.login("shop")) as mq,
+                getattr(mq, call)(topic, **{"group": topic, "start": Start.FIRST, **options}) as consumer,
+                trio.open_nursery() as nursery,
+            ):
+                if handler is not None:
+                    nursery.start_soon(consumer.run, handler)
+                yield
+                consumer.stop()
+
+        return await self.spawn("consumer", consume)
+
     async def start_observer(self) -> None:
         """Start the process that reads what handlers send with `to=`."""
 
@@ -191,24 +169,12 @@ class Stage:
                 self._outputs_seen.add(place)
                 job.outputs.append(job.name)
 
-        @asynccontextmanager
-        async def observe() -> AsyncIterator[None]:
-            async with (
-                trimq.connect(**self.cluster.login("shop")) as mq,
-                mq.subscribe(OUTPUT_TOPIC, group=OUTPUT_TOPIC, start=Start.FIRST) as consumer,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(consumer.run, record)
-                yield
-                consumer.stop()
-
         if OUTPUT_TOPIC in self.consumer_groups():
-            await self.spawn("observer", observe)
+            await self.start_consumer(record, OUTPUT_TOPIC)
 
     def consumer_groups(self) -> list[str]:
-        groups = [self.program.topic(number) for number in range(len(self.program.services))]
         has_outputs = any(each.has_output and not each.is_task for each in self.program.services)
-        return groups + [OUTPUT_TOPIC] * has_outputs
+        return self.program.topics + [OUTPUT_TOPIC] * has_outputs + [CRON_TOPIC] * self.has_cron_task
 
     # Jobs
 
@@ -221,6 +187,8 @@ class Stage:
             job.is_wanted = False
         job.action = self.journal.actions[-1]
         self.journal.jobs[job.name] = job
+        if job.topic not in self._first_topics:
+            self.journal.creations.setdefault(job.topic, Span(end=job.created + PATIENT_TIMEOUT_S))
         return job
 
     def is_sent_in_turn(self, job: Job) -> bool:
@@ -231,7 +199,7 @@ class Stage:
 
         async def wait(scope: trio.CancelScope) -> None:
             with scope:
-                await wait_for_result(self, job, await self.sender())
+                job.outputs.append(await result_of(self, job, await self.sender()))
                 del self._result_waits[job]
 
         if job.service.is_task and job.service.has_output:
@@ -247,101 +215,35 @@ class Stage:
     def has_all_results(self) -> bool:
         return not self._result_waits
 
-    # The operator
-
-    async def ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request until it is answered."""
-        with self.waiting_for(what):
-            while True:
-                try:
-                    return await call()
-                except TrimqError as error:
-                    self.journal.log(f"no answer about {what}: {error}")
-                    await trio.sleep(POLL_S)
-
-    async def command(
-        self, what: str, call: Callable[[], Awaitable[T]], has_effect: Callable[[], Awaitable[bool]] | None = None
-    ) -> T:
-        """Repeat a command until it succeeds, and check that each of its answers is true."""
-        with self.waiting_for(what):
-            may_have_effect = False
-            while True:
-                began = trio.current_time()
-                try:
-                    result = await call()
-                    break
-                except TrimqError as error:
-                    self.journal.enter("failed call", what, type(error).__name__, since=began, detail=str(error))
-                    may_have_effect |= not isinstance(error, NOT_DONE)
-                    if has_effect and not may_have_effect and await self.ask(what, has_effect):
-                        self.journal.enter("untrue", what, f"took effect after {error!r}", since=began)
-                await trio.sleep(POLL_S)
-        if has_effect and not await self.ask(what, has_effect):
-            self.journal.enter("untrue", what, "succeeded without its effect", since=began)
-        return result
-
-    async def lag(self, group: str) -> int:
-        return (await self.ask(f"the lag of {group}", partial(self.mq.admin.lag, group))).messages
-
     # Waiting
-
-    def waiting_for(self, what: str) -> closing:
-        self.waits[what] += 1
-        return closing(_Callback(lambda: self.waits.subtract([what])))
-
-    def in_background(self, what: str, function: Callable[..., Awaitable[object]], *arguments: object) -> None:
-        waiting = self.waiting_for(what)
-
-        async def run() -> None:
-            with waiting:
-                await function(*arguments)
-
-        self._nursery.start_soon(run)
-
-    def is_waiting_for(self, *prefixes: str) -> bool:
-        return any(what.startswith(prefixes) for what in +self.waits)
-
-    async def until(self, what: str, holds: Callable[[], bool]) -> None:
-        with self.waiting_for(what):
-            await self.sim.until(holds, inf)
 
     async def until_all_is_sent(self) -> None:
         """Wait until every job is in its queue, as far as the application and the operator can see."""
-        admin = self.mq.admin
+        admin = self.operator.mq.admin
         while True:
-            await self.until("its sends", lambda: not self.is_waiting_for("the send of"))
+            await self.waits.until_done("the send of")
             with closing(sqlite3.connect(self.database)) as database:
                 rows = outbox.pending(database)
-            timers = await self.ask("delayed messages", admin.timers)
+            timers = await self.operator.ask("delayed messages", admin.timers)
             delayed = [each for each in timers if each.topic.startswith("orders")]
-            transactions = await self.ask("transactions", admin.transactions)
+            transactions = await self.operator.ask("transactions", admin.transactions)
             now = trio.current_time()  # those with a delay level are not listed
             delayed += [job for job in self.journal.jobs.values() if job.has_delay_level and now < job.due + POLL_S]
             if not (rows or delayed or transactions.open):
                 return
-            with self.waiting_for(f"{rows} rows, {len(delayed)} delayed messages, {transactions.open} transactions"):
+            with self.waits.waiting_for(
+                f"{rows} rows, {len(delayed)} delayed messages, {transactions.open} transactions"
+            ):
                 await trio.sleep(POLL_S)
 
     async def until_quiet(self) -> None:
         """Wait until the application and the operator can see no more work."""
         while True:
             await self.until_all_is_sent()
-            await self.until("its handlers", lambda: not self.journal.running())
+            await self.waits.until("its handlers", lambda: not self.journal.running())
             runs = len(self.journal.runs)
-            lags = {group: await self.lag(group) for group in self.consumer_groups()}
+            lags = {group: await self.operator.lag(group) for group in self.consumer_groups()}
             if not any(lags.values()) and runs == len(self.journal.runs):
                 return
-            with self.waiting_for(f"the lag {lags}"):
+            with self.waits.waiting_for(f"the lag {lags}"):
                 await trio.sleep(POLL_S)
-
-    async def watch_for_stalls(self) -> None:
-        while True:
-            await trio.sleep(10)
-            goes_round = any(len(job.all_runs) > RUNS_MAX for job in self.journal.jobs.values())
-            if goes_round or trio.current_time() - self.journal.last_progress > STALLED_AFTER_S:
-                raise Stalled("; ".join(+self.waits))
-
-
-class _Callback:
-    def __init__(self, close: Callable[[], None]) -> None:
-        self.close = close

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.twins.excuses import Case, excuse_for
+from tests.twins.case import Case
+from tests.twins.excuses import excuse_for
 from tests.twins.journal import Journal
 from tests.twins.known import known_as
 from tests.twins.ledger import Difference, compare
