@@ -28,8 +28,8 @@ from trimq.client.options import PullOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import ANONYMOUS, BrokerApi, Pulled
-from trimq.client.timing import open_background
-from trimq.errors import BadRequest, Busy, Disconnected, TrimqError
+from trimq.client.timing import deadline_for, open_background
+from trimq.errors import BadRequest, Busy, Disconnected, NoRoute, TrimqError
 from trimq.message.retry import Failure
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import NO_EPOCH
@@ -42,6 +42,9 @@ log = logging.getLogger(__name__)
 
 READ_AHEAD = 256
 """The number of messages that `assign` prefetches per queue."""
+
+PUT_OFF_S = 0.2
+"""The delay before repeating a read that a replica has put off."""
 
 FOLLOW_RETRY_S = 1.0
 """The delay before retrying a new queue that could not be assigned."""
@@ -143,6 +146,30 @@ class PullConsumer:
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
         trimq broker also serves a queue that is closed to consumers.
         """
+        deadline = deadline_for(self._instance.default_timeout)
+        while True:
+            at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
+            is_put_off = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset == at
+            if wait or replica or not is_put_off or at >= pulled.end_offset:
+                return pulled
+            # As by a former master. A caller that does not wait would take the empty batch for the end of the queue.
+            if anyio.current_time() >= deadline:
+                raise NoRoute(f"no replica of {queue.group} serves the messages of {queue} now")
+            await anyio.sleep(PUT_OFF_S)
+            await self._instance.routes.refresh(queue.topic)
+
+    async def _pull(
+        self,
+        queue: Queue,
+        offset: Position,
+        count: int,
+        wait: float,
+        filter: Filter,
+        replica: str | None,
+        uid: int | None,
+        inspect: bool,
+    ) -> tuple[int, Pulled]:
+        """Return the offset that `offset` stands for, and the response of the first replica that gives one."""
         await self._instance.routes.route(queue.topic)
         at = await self._api.offset_of(queue, offset)
         routes = self._instance.routes
@@ -158,7 +185,7 @@ class PullConsumer:
                     queue,
                     at,
                     filter,
-                    count=max,
+                    count=count,
                     hold_s=wait,
                     uid=uid,
                     inspect=inspect,
@@ -177,7 +204,7 @@ class PullConsumer:
                 cursors[pulled.next_offset] = pulled.epoch
                 if len(cursors) > CURSORS_MAX:
                     del cursors[next(iter(cursors))]
-                return pulled
+                return at, pulled
         raise failure or Disconnected(f"no address is known for replica group {queue.group}")
 
     # Replay
