@@ -92,6 +92,8 @@ class Sending(ServiceAction):
 class Send(Sending):
     """Web requests, each of which sends one job."""
 
+    count: int = one_of(1, 1, 3, 3, 3, 3, 8, 8, 8, 8, 20, 20, 20, 20, 300)
+    """The largest fills a consumer's buffer."""
     sender: str = one_of("old", "old", "new", "patient")
     """The patient one has a long timeout, and does not wait for a key's earlier sends."""
     idempotent: bool = one_of(False, False, True)
@@ -103,6 +105,8 @@ class Send(Sending):
 
     def fits(self, program: Program) -> bool:
         if self.with_producer and (self.idempotent or program.service(self.service).is_task):
+            return False
+        if self.count > 20 and (self.apart_s > 0.01 or self.behaviour != "succeeds"):
             return False
         if self.by_level and self.delay_s and program.service(self.service).is_task:
             return False

@@ -36,6 +36,8 @@ class Run(Span):
     is_popped: bool
     group: str
     """The replica group that delivered it."""
+    beside: int = 0
+    """The number of its service's handlers that were running in its process at its start."""
     outcome: str = "interrupted"
 
 
@@ -187,7 +189,7 @@ class Journal:
 
     def enter_job(self, field: str, job: Job, value: object, *, end: float | None = None, suffix: str = "") -> None:
         if end is None:
-            end = max((run.end for run in job.runs), default=inf)
+            end = max(run.end for run in job.runs) if job.has_last_run else inf
         self.entries[field, job.name + suffix] = Entry(value, job, job.topic, start=job.created, end=end)
 
     def expect(self, subject: str, value: object, truth: object, **about: object) -> None:

@@ -59,13 +59,6 @@ def crash_of_another_service_makes_a_dead_letter(case: Case) -> bool:
     return sum((run.host, round(run.end, 2)) in deaths for run in case.job.runs) >= 2
 
 
-@known("runner", ("untrue",))
-def push_consumer_that_was_cut_off_runs_a_deleted_topic(case: Case) -> bool:
-    stalls, deletions = case.happened(events.StallWorker, events.Outage), case.happened(events.DeleteTopic)
-    was_cut_off = any(stall.overlaps(each.start, each.end) for stall in stalls for each in deletions)
-    return "had been deleted" in case.difference.entry.value and was_cut_off
-
-
 @known("runner", ("failed start",))
 def consumer_cannot_open_in_a_short_outage(case: Case) -> object:
     return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
@@ -76,7 +69,8 @@ def consumer_cannot_open_in_a_short_outage(case: Case) -> object:
 
 @known("jobs", ("no result",))
 def wait_for_a_removed_job_does_not_end(case: Case) -> bool:
-    return not case.job.has_last_run and bool(case.met(events.DeleteTopic) or case.program.layout.level < 7)
+    removals = [events.DeleteTopic] if case.program.layout.level >= 7 else [events.DeleteTopic, events.ExpireLog]
+    return not case.job.finished and bool(case.met(*removals))
 
 
 # One directory
@@ -122,7 +116,7 @@ def restarted_name_server_is_believed(case: Case) -> object:
     """It knows of no replica group until that registers, and a producer keeps such an answer for a while."""
     if "since the name server started" in case.detail:
         return case.outages(within_s=30) and case.happened(events.RestartNameServers)
-    return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers)
+    return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers, within_s=1)
 
 
 @known("directory", KEYS)

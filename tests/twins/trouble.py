@@ -79,7 +79,7 @@ def _untruths(journal: Journal, job: Job, letters: list) -> Iterator[str]:
             yield "it ran although it was recalled or filtered out"
         if _is_deleted(journal, run):
             yield "it ran although its topic had been deleted"
-        if _running_beside(journal, run) >= job.service.concurrency:
+        if run.beside >= job.service.concurrency:
             yield "it ran although its worker had no free slot"
     kills = sum(run.outcome == "killed its worker" for run in job.runs)
     if kills > (ATTEMPTS + 2) * (1 + job.round) + len(journal.events):
@@ -116,11 +116,6 @@ def _is_deleted(journal: Journal, run: Run) -> bool:
         return False
     obstacles = [each for each in journal.events if each.groups or run.host in each.hosts or each in deletions]
     return not any(each.overlaps(run.start - NEWS_WITHIN_S, run.start) for each in obstacles)
-
-
-def _running_beside(journal: Journal, run: Run) -> int:
-    others = (other for other in journal.runs if other.host == run.host and other.job.topic == run.job.topic)
-    return sum(other is not run and other.start <= run.start < other.end for other in others)
 
 
 def _by_key(journal: Journal) -> list[list[Job]]:

@@ -1,0 +1,83 @@
+"""Each known difference has an example. When a redesign removes the difference, delete both."""
+
+import pytest
+
+from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Redrive, Send, Wait
+from tests.twins.events import (
+    AddQueues,
+    AddWorker,
+    BackUpAndRestore,
+    DeleteTopic,
+    KillWorker,
+    Outage,
+    Promote,
+    RestartNameServers,
+    SendPoison,
+)
+from tests.twins.known import KNOWN
+from tests.twins.program import Layout, Program, Service
+from tests.twins.verdict import judge
+
+ONE, TWO, THREE = Layout(), Layout(groups=2), Layout(groups=3)
+TASK, ORDERED_TASK, PUSH, POP_BY_KEY = Service(), Service("ordered task"), Service("push"), Service("pop by key")
+
+
+def program(layout, services, *steps):
+    return Program(layout, services if isinstance(services, tuple) else (services,), steps)
+
+
+EXAMPLES = {
+    "suspects run in single file": program(ONE, TASK, Send(count=8, takes_s=30), KillWorker(after_s=2)),
+    "crash of another service makes a dead letter": program(
+        ONE, (TASK, TASK), Send(takes_s=30), SendPoison(service=1), Wait()
+    ),
+    "consumer cannot open in a short outage": program(ONE, TASK, Outage(how="stop", seconds=2), Wait(), Deploy()),
+    "wait for a removed job does not end": program(
+        ONE, Service(has_output=True), Send(delay_s=5), DeleteTopic(after_s=2)
+    ),
+    "new topic misses a replica group": program(TWO, TASK, Outage(seconds=2), Wait(), Configure()),
+    "senders create a deleted topic piecemeal": program(
+        TWO, ORDERED_TASK, Send(count=8), DeleteTopic(after_s=0.5), Wait(), Send(count=20, apart_s=0.4)
+    ),
+    "send creates a deleted topic without its priorities": program(
+        ONE, Service("priority task"), Send(), DeleteTopic(after_s=0.5), Wait(), Send(), Wait(), Deploy()
+    ),
+    "command fails in a short outage": program(TWO, TASK, Outage(how="stop", seconds=2), Wait(), Redrive()),
+    "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(3), Deploy()),
+    "waiting send is overtaken": program(
+        TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
+    ),
+    "outage moves the keys of other groups": program(
+        THREE, POP_BY_KEY, Send(count=8), Wait(), Outage(seconds=100), Wait(65), Send(count=8, sender="new")
+    ),
+    "outage moves the keys of an ordered task": program(
+        TWO, ORDERED_TASK, Send(count=8), Wait(), Outage(seconds=100), Wait(65), Send(count=8, sender="new")
+    ),
+    "new queues reorder an ordered task": program(
+        ONE, ORDERED_TASK, Send(count=8, takes_s=12), AddQueues(after_s=0.5), Wait(), Send(count=8, sender="new")
+    ),
+    "key goes back and forth after new queues": program(
+        ONE, POP_BY_KEY, Send(count=8), AddQueues(after_s=0.5), Wait(), Send(count=8, idempotent=True), Send(count=8)
+    ),
+    "slow handler stops its queue at a rebalance": program(
+        ONE, PUSH, Send(count=8, takes_s=100), AddWorker(after_s=0.5), Wait(3), Send(count=8)
+    ),
+    "new group gets more than its lag": program(ONE, PUSH, Send(count=8), Wait(8), AddGroup(first_by_pattern=True)),
+    "lag omits a topic that was deleted": program(ONE, TASK, DeleteTopic(), Backlog(count=3, apart_s=0.4)),
+    "lag counts the redriven letters of a deleted topic": program(
+        THREE, TASK, Send(count=20, behaviour="is rejected"), DeleteTopic(), Redrive()
+    ),
+    "restore loses attempts and repeats finished jobs": program(
+        ONE, TASK, Send(count=8, behaviour="fails twice"), BackUpAndRestore(after_s=2)
+    ),
+    "promotion sends back a consumer that has lost nothing": program(
+        Layout("sync"), Service("ordered push"), Send(takes_s=30), Promote(after_s=2), Promote(after_s=3)
+    ),
+}
+
+
+@pytest.mark.parametrize("known", KNOWN, ids=lambda known: known.name)
+def test_it_still_happens(known):
+    verdict = judge(EXAMPLES[known.name])
+    assert str(known) in verdict.known
+    assert not verdict.new

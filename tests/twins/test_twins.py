@@ -1,0 +1,67 @@
+"""A few random programs, the faults that twin runs have found, and that a difference is noticed and shrunk."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.seeds import tiered
+from tests.twins import planted
+from tests.twins.actions import Deploy, Redrive, Send, Wait
+from tests.twins.events import Outage, Promote, RollingRestart
+from tests.twins.excuses import EXCUSES
+from tests.twins.generator import draw_program, shrink
+from tests.twins.program import Layout, Program, Service
+from tests.twins.twin import run_twin
+from tests.twins.verdict import judge
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+REGRESSIONS = {
+    "a handler's output waits for an outage": Program(
+        Layout(), (Service("pop", has_output=True),), (Send(takes_s=3), Outage(after_s=2, how="freeze", seconds=15))
+    ),
+    "a redrive does not take a former master's silence for the end": Program(
+        Layout("sync", groups=2),
+        (Service("pop", "created", from_first=True, in_app=False),),
+        (Send(count=8, behaviour="is rejected"), Promote(group=1), Redrive()),
+    ),
+}
+
+
+@pytest.mark.parametrize("seed", tiered(40, in_ci=3))
+def test_a_random_program(seed):
+    assert [str(difference) for difference in judge(draw_program(seed)).new] == []
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_a_fault_that_was_found(name):
+    verdict = judge(REGRESSIONS[name])
+    assert [str(difference) for difference in verdict.new] == []
+    assert not verdict.known
+
+
+def test_a_program_replays_exactly():
+    program = Program(Layout(), (Service(),), (Send(count=3, behaviour="fails once"), RollingRestart(), Deploy()))
+    logs = [], []
+    for lines in logs:
+        run_twin(program, is_disturbed=True, log=lines.append)
+    assert logs[0] == logs[1] != []
+
+
+def test_a_difference_is_shrunk():
+    steps = (Send(count=3), Wait(), Deploy(workers=2), Send(count=8, behaviour="always fails"))
+    program = Program(Layout(), (Service("push"),), steps)
+    with planted.PATCHES["retries: buried elsewhere"]():
+        short = shrink(program, lambda candidate: any(each.field == "lost" for each in judge(candidate).new))
+    assert short.steps == (Send(behaviour="always fails"),)
+
+
+@pytest.mark.parametrize("excuse", EXCUSES, ids=lambda excuse: excuse.name)
+def test_an_excuse_quotes_the_manual(excuse):
+    assert excuse.quote in " ".join((DOCS / excuse.page).read_text().split())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", planted.NEEDS)
+def test_a_planted_bug_is_found(name):
+    assert planted.find(name)[1]
