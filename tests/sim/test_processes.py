@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import anyio
+import anyio.lowlevel
 import pytest
 import trio
 
@@ -63,6 +65,7 @@ async def test_a_plain_function_runs_in_simulated_time(sim):
 
     @app.task(timeout=5)
     def double(number: int) -> int:
+        asyncio.run(anyio.lowlevel.checkpoint())
         return number * 2
 
     await sim.spawn(app.open)
@@ -141,3 +144,31 @@ def test_a_run_with_processes_is_deterministic():
 
     digests = [run_simulation(scenario, seed=seed, settings=ONE_NODE) for seed in (1, 1, 2)]
     assert digests[0] == digests[1] != digests[2]
+
+
+def test_a_failed_assertion_in_a_handler_fails_the_test():
+    app = App()
+
+    @app.on("orders", group="billing")
+    async def bill(order: str) -> None:
+        assert order == "lamp"
+
+    @simulate(seeds=1, settings=ONE_NODE)
+    async def test(sim):
+        await sim.spawn(app.open)
+        async with trimq.connect() as mq:
+            await mq.send("orders", "rug")
+        await trio.sleep(5)
+
+    with pytest.raises(AssertionError, match="rug"):
+        test()
+
+
+@simulate(seeds=1, settings=ONE_NODE)
+async def test_a_pause_does_not_keep_a_killed_process_alive(sim):
+    worker = await sim.spawn(shop([])[0].open)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.kill)
+        await trio.sleep(1e-7)
+        worker.pause()
+    assert not worker.up

@@ -50,6 +50,11 @@ class Case:
     def has_changed_queue(self) -> bool:
         return self.job.queue != self.next_job.queue
 
+    @property
+    def is_refusal(self) -> bool:
+        """For the fields of `FAILURES`: whether no outage can explain the error."""
+        return self.difference.entry.value in ("BadRequest", "Denied")
+
     def values(self) -> tuple:
         return self.difference.calm.value, self.difference.disturbed.value
 
@@ -58,6 +63,9 @@ class Case:
         topic = self.job.topic if self.job else self.difference.entry.topic
         found = [each for each in self.journal.events if isinstance(each.step, kinds)]
         return [each for each in found if not topic or each.topic in ("", topic)]
+
+    def preceded_by(self, *kinds: type[events.Event]) -> list[Occurrence]:
+        return [each for each in self.happened(*kinds) if each.start <= self.difference.entry.end]
 
     def met(self, *kinds: type[events.Event], within_s: float = 0.0) -> list[Occurrence]:
         """Return those that it overlaps, or that ended at most `within_s` before it began."""

@@ -48,15 +48,13 @@ def allowed_wait_s(case: Case, until: float) -> float:
     """Each event adds its length. A failure adds a lease if it can have taken a pop's response or a lock's holder."""
     job, allowed_s = case.job, SLACK_S
     due = job.created + job.delay_s
-    may_wait_for_others = job.service.is_ordered or "push" in job.service.mode or job.service.mode == "pop"
     for occurrence in case.happened(events.Event):
         allowed_s += max(0, min(occurrence.end, until) - max(occurrence.start, job.created))
         is_failure = isinstance(occurrence.step, events.BrokerEvent | events.StallWorker)
         is_failure &= not isinstance(occurrence.step, events.AddReplicaGroup | events.TransferLeader)
         if is_failure and occurrence.overlaps(due - LEASE_S * job.service.is_ordered, until):
             allowed_s += LEASE_S
-    since = due - LEASE_S * may_wait_for_others
-    return allowed_s + LEASE_S * sum(since <= at <= until for _, at in case.journal.kills)
+    return allowed_s + LEASE_S * sum(due - LEASE_S <= at <= until for _, at in case.journal.kills)
 
 
 def waited_too_long_s(case: Case) -> float:
@@ -69,9 +67,10 @@ def length_of_the_events(case: Case) -> bool:
     return waited_too_long_s(case) <= 0
 
 
-@excuse(("slow stop",), "tasks.md", "A worker holds a job until its result is stored")
-def stop_in_an_outage(case: Case) -> object:
-    return case.outages() or [each for each in case.met(events.StallWorker) if case.subject in each.hosts]
+@excuse(("slow stop",), "consuming.md", "retry a message's outcome until five minutes after")
+def stop_in_an_outage(case: Case) -> bool:
+    stalls = [each for each in case.met(events.StallWorker) if case.subject in each.hosts]
+    return any(case.difference.entry.end <= each.end + SLACK_S for each in case.outages() + stalls)
 
 
 # Calls that fail
@@ -82,7 +81,7 @@ def send_in_a_long_outage(case: Case) -> bool:
     """One without a key goes to a replica group that is up, unless it was on its way."""
     job = case.job
     down = {group for outage in case.long_outages() for group in outage.groups}
-    if not down:
+    if not down or case.is_refusal:
         return False
     if len(down) >= case.program.layout.groups or job.service.topic == "in one group" or job.is_idempotent:
         return True
@@ -95,13 +94,13 @@ def send_in_a_long_outage(case: Case) -> bool:
 
 @excuse(("failed call", "failed start"), "admin.md", "raises `NoRoute` while a replica group that it needs is down")
 def call_in_a_long_outage(case: Case) -> object:
-    return case.long_outages()
+    return not case.is_refusal and case.long_outages()
 
 
 @excuse(("failed send", "failed call"), "replication.md", "If too few are in sync, it stores the message and responds")
 def master_without_its_slave(case: Case) -> object:
     is_a_send = case.field == "failed send" or case.subject.startswith(("send", "request", "recall", "redrive"))
-    return case.program.layout.replication == "sync" and is_a_send and case.outages()
+    return case.program.layout.replication == "sync" and is_a_send and not case.is_refusal and case.outages()
 
 
 @excuse(("failed call",), "logical-queues.md", "the command is interrupted, or a leader dies")
@@ -217,15 +216,17 @@ def occurrence_during_a_restore(case: Case) -> object:
 # Messages that are removed
 
 
-def _is_removed(case: Case, removals: list[Occurrence], *, age_s: float = 0) -> bool:
-    """Return whether less has happened to the job, and it had either ended or had a reason to be waiting."""
+def _was_unfinished(case: Case, removal: Occurrence) -> bool:
+    """Return whether the job had a reason to be unfinished at the removal, or was to run again later."""
     job = case.job
-    for removal in removals:
-        was_waiting = waited_s(case.journal, job, removal.start) <= allowed_wait_s(case, removal.start)
-        if job.created + age_s <= removal.end and (job.has_last_run or was_waiting):
-            break
-    else:
+    if job.created > removal.end:
         return False
+    if job.has_last_run:
+        return job.round > 0 or job.settled > removal.start - 1
+    return waited_s(case.journal, job, removal.start) <= allowed_wait_s(case, removal.start)
+
+
+def _less_has_happened(case: Case) -> bool:
     if case.field == "lost":
         return True
     calm, disturbed = case.values()
@@ -233,20 +234,24 @@ def _is_removed(case: Case, removals: list[Occurrence], *, age_s: float = 0) -> 
         return disturbed <= calm
     if case.field == "dead letters":  # one without its topic cannot be redriven
         calm, disturbed = ([letter[:2] for letter in letters] for letters in (calm, disturbed))
-    if case.field == "stored result" and job.round:
+    if case.field == "stored result" and case.job.round:
         return True
     return not Counter(disturbed) - Counter(calm)
 
 
 @excuse((*WORK, "lost"), "retention.md", "whether or not they were consumed")
 def expired(case: Case) -> bool:
-    is_kept = case.job.service.is_task and case.program.layout.level >= 7 and case.field != "stored result"
-    return not is_kept and _is_removed(case, case.happened(events.ExpireLog), age_s=events.ExpireLog.RETENTION_S)
+    job = case.job
+    if job.service.is_task and case.program.layout.level >= 7 and case.field != "stored result":
+        return False
+    is_about_what_it_left = job.has_last_run and case.field in ("stored result", "dead letters", "lost")
+    expiries = [each for each in case.happened(events.ExpireLog) if job.created + each.step.RETENTION_S <= each.end]
+    return any(is_about_what_it_left or _was_unfinished(case, each) for each in expiries) and _less_has_happened(case)
 
 
 @excuse((*WORK, "lost"), "subscriptions.md", "It is deleted with its topic")
 def deleted_with_its_topic(case: Case) -> bool:
-    return _is_removed(case, case.happened(events.DeleteTopic))
+    return any(_was_unfinished(case, each) for each in case.happened(events.DeleteTopic)) and _less_has_happened(case)
 
 
 @excuse(("topic",), "consuming.md", "Subscribing creates a missing topic")

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 
 from tests.twins import actions, events
 from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
-from tests.twins.excuses import waited_too_long_s
+from tests.twins.excuses import moves_of_the_key, waited_too_long_s
+from tests.twins.program import ATTEMPTS
+from tests.twins.trouble import CALM_WAIT_MAX_S
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,21 @@ def consumer_cannot_open_in_a_short_outage(case: Case) -> object:
     return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
 
 
+@known("runner", WORK)
+def outage_fails_the_attempt_whose_output_it_delays(case: Case) -> bool:
+    """The handler has finished, but its result for `to=` could not be sent."""
+    job = case.job
+    if job.service.is_task or not job.service.has_output:
+        return False
+    obstacles = [*case.outages(), *case.met(events.StallWorker)]
+    finished = [run for run in job.runs if run.outcome == "finished"]
+    delayed = [run for run in finished if any(each.overlaps(run.end - 0.1, run.end + 0.1) for each in obstacles)]
+    calm, disturbed = case.values()
+    more = disturbed - calm if case.field == "finished" else len(disturbed) - len(calm)
+    is_used_up = any(run.attempt == ATTEMPTS for run in delayed)
+    return 0 < more <= len(delayed) or (is_used_up and case.field in ("output", "dead letters"))
+
+
 # What became of a job
 
 
@@ -91,7 +108,7 @@ def new_topic_misses_a_replica_group(case: Case) -> bool:
 @known("directory", ("failed send", *KEYS))
 def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
     if case.field == "failed send":
-        return "cannot be created here automatically" in case.detail and case.happened(events.DeleteTopic)
+        return "cannot be created here automatically" in case.detail and case.preceded_by(events.DeleteTopic)
     return case.has_changed_queue and any(
         each.start < case.next_job.stored for each in case.happened(events.DeleteTopic)
     )
@@ -142,7 +159,8 @@ def new_queues_reorder_an_ordered_task(case: Case) -> object:
 
 @known("directory", KEYS)
 def key_goes_back_and_forth_after_new_queues(case: Case) -> object:
-    return case.has_changed_queue and case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
+    changes = case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
+    return case.has_changed_queue and any(moves_of_the_key(case, each) > 1 for each in changes)
 
 
 # One position
@@ -159,7 +177,7 @@ def slow_handler_stops_its_queue_at_a_rebalance(case: Case) -> bool:
         for run in pushed
         if run.overlaps(entry.start, entry.end) and any(run.overlaps(at - 20, at) for at in rebalances)
     ]
-    excess_s = entry.value - 30 if case.field == "late" else waited_too_long_s(case)
+    excess_s = entry.value - CALM_WAIT_MAX_S if case.field == "late" else waited_too_long_s(case)
     return any(run.end - run.start >= excess_s for run in slow)
 
 
@@ -176,7 +194,7 @@ def lag_omits_a_topic_that_was_deleted(case: Case) -> object:
     return (
         case.subject.startswith("the lag")
         and case.difference.entry.value.startswith("0,")
-        and case.happened(events.DeleteTopic)
+        and case.preceded_by(events.DeleteTopic)
     )
 
 
@@ -211,4 +229,6 @@ def promotion_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
     if not any(run.overlaps(each.start, each.end) for run in pushed for each in case.met(events.Promote)):
         return False
     calm, disturbed = case.values()
-    return disturbed == calm + 1 if case.field == "finished" else set(calm) == set(disturbed)
+    if case.field == "finished":
+        return disturbed == calm + 1
+    return set(calm) == set(disturbed) and len(calm) < len(disturbed) <= 2 * len(calm)

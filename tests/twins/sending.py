@@ -15,7 +15,7 @@ from tests.twins.application import Application, Sender
 from tests.twins.journal import Job
 from trimq import Message, Receipt, SendStatus, outbox
 from trimq.app import JobFailed
-from trimq.errors import NotStored, SendUnknown, TrimqError
+from trimq.errors import SendUnknown, TrimqError
 
 if TYPE_CHECKING:
     from tests.twins.stage import Stage
@@ -66,7 +66,7 @@ async def until_stored(
             failure = type(error).__name__
             stage.journal.enter("failed send", jobs[0].name, failure, since=called, job=jobs[0], detail=str(error))
             for job in jobs:
-                if isinstance(error, NotStored) or not isinstance(error, SendUnknown):
+                if not isinstance(error, SendUnknown):
                     job.refused.add(copy)
                 elif is_deduplicated:
                     job.is_in_order = job.is_in_order and stage.is_sent_in_turn(job)

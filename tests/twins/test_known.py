@@ -32,6 +32,9 @@ EXAMPLES = {
         ONE, (TASK, TASK), Send(takes_s=30), SendPoison(service=1), Wait()
     ),
     "consumer cannot open in a short outage": program(ONE, TASK, Outage(how="stop", seconds=2), Wait(), Deploy()),
+    "outage fails the attempt whose output it delays": program(
+        ONE, Service("pop", has_output=True), Send(takes_s=3), Outage(after_s=2, how="freeze", seconds=15)
+    ),
     "wait for a removed job does not end": program(
         ONE, Service(has_output=True), Send(delay_s=5), DeleteTopic(after_s=2)
     ),

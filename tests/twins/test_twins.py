@@ -7,7 +7,7 @@ import pytest
 from tests.support.seeds import tiered
 from tests.twins import planted
 from tests.twins.actions import Deploy, Redrive, Send, Wait
-from tests.twins.events import Outage, Promote, RollingRestart
+from tests.twins.events import Promote, RollingRestart
 from tests.twins.excuses import EXCUSES
 from tests.twins.generator import draw_program, shrink
 from tests.twins.program import Layout, Program, Service
@@ -17,9 +17,6 @@ from tests.twins.verdict import judge
 DOCS = Path(__file__).parents[2] / "docs"
 
 REGRESSIONS = {
-    "a handler's output waits for an outage": Program(
-        Layout(), (Service("pop", has_output=True),), (Send(takes_s=3), Outage(after_s=2, how="freeze", seconds=15))
-    ),
     "a redrive does not take a former master's silence for the end": Program(
         Layout("sync", groups=2),
         (Service("pop", "created", from_first=True, in_app=False),),

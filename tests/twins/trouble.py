@@ -52,9 +52,9 @@ FATAL = ("always fails", "is rejected")
 def enter_trouble(journal: Journal) -> None:
     for job in journal.jobs.values():
         letters = journal.entries["dead letters", job.name].value
-        untruths = [*_untruths(journal, job, letters)]
+        untruths = [*_untruths(journal, job)]
         if not journal.events and job.id and job.is_wanted:
-            untruths += _untruths_without_events(journal, job, letters)
+            untruths += _untruths_without_events(job, letters)
         for number, untruth in enumerate(untruths):
             journal.enter_job("untrue", job, untruth, suffix=f" ({number + 1})")
         if job.id and job.is_wanted and not job.finished and not letters:
@@ -69,7 +69,7 @@ def enter_trouble(journal: Journal) -> None:
     _enter_stops(journal)
 
 
-def _untruths(journal: Journal, job: Job, letters: list) -> Iterator[str]:
+def _untruths(journal: Journal, job: Job) -> Iterator[str]:
     for run in job.all_runs:
         if run.copy in job.refused:
             yield f"try {run.copy} ran, although it was reported as not stored"
@@ -86,7 +86,7 @@ def _untruths(journal: Journal, job: Job, letters: list) -> Iterator[str]:
         yield f"it killed {kills} workers"
 
 
-def _untruths_without_events(journal: Journal, job: Job, letters: list) -> Iterator[str]:
+def _untruths_without_events(job: Job, letters: list) -> Iterator[str]:
     """Compare the job's fate with what its own handler has asked for."""
     runs = job.first_round
     if [run.attempt for run in runs] != ATTEMPTS_OF[job.behaviour]:

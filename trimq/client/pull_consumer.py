@@ -113,6 +113,7 @@ class PullConsumer:
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
         broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
+        With `wait=0`, it raises `NoRoute` if a message is there and no replica serves it within the client's timeout.
 
         Args:
             queue: The queue to read.
@@ -149,10 +150,9 @@ class PullConsumer:
         deadline = deadline_for(self._instance.default_timeout)
         while True:
             at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
-            is_put_off = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset == at
-            if wait or replica or not is_put_off or at >= pulled.end_offset:
+            if wait or replica or not pulled.puts_off(at):
                 return pulled
-            # As by a former master. A caller that does not wait would take the empty batch for the end of the queue.
+            # A caller that does not wait would take the empty batch for the end of the queue.
             if anyio.current_time() >= deadline:
                 raise NoRoute(f"no replica of {queue.group} serves the messages of {queue} now")
             await anyio.sleep(PUT_OFF_S)

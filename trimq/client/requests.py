@@ -103,6 +103,10 @@ class Pulled:
     epoch: int = NO_EPOCH
     """The log's epoch in which `next_offset` is valid. It changes whenever the log may have lost messages."""
 
+    def puts_off(self, offset: int) -> bool:
+        """Return whether the replica has a message at `offset`, but does not serve it now, as a former master."""
+        return self.code == ResponseCode.PULL_RETRY_IMMEDIATELY and self.next_offset == offset < self.end_offset
+
 
 class BrokerApi:
     """The broker requests of one client."""

@@ -586,7 +586,9 @@ def run_simulation(
                 try:
                     await scenario(sim)
                 finally:  # a paused process could not be cancelled
-                    for process in (*sim.nodes, *sim.processes):
+                    for node in sim.nodes:
+                        node.resume()
+                    for process in sim.processes:
                         process.resume()
                 nursery.cancel_scope.cancel()
 

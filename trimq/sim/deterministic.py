@@ -240,14 +240,18 @@ def _threads(clock: VirtualClock) -> dict[str, Any]:
         if not (THREADS_IN_PLACE.get() and clock.runs_caller()):
             return await their_run_sync(function, *arguments, **options)
         await trio.lowlevel.checkpoint()
-        return copy_context().run(function, *arguments)
+        library, sniffio.thread_local.name = sniffio.thread_local.name, None  # as in a thread, it may start a loop
+        try:
+            return copy_context().run(function, *arguments)
+        finally:
+            sniffio.thread_local.name = library
 
     return {"run_sync": run_sync}
 
 
 def drop_shields(task: trio.lowlevel.Task, within: trio.CancelScope) -> None:
     """Let the cancellation of a scope that `task` is in reach the task and all its descendants."""
-    status = task._cancel_status
+    status: trio_run.CancelStatus | None = task._cancel_status
     while status is not None and status._scope is not within:
         status._scope.shield = False
         status = status.parent

@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 
 import trio
 
+from trimq.client.callbacks import failure_observers
 from trimq.client.client import SIMULATED_HOST, Client, open_client
 from trimq.env import Clock
 from trimq.sim.deterministic import HOST, THREADS_IN_PLACE, VirtualClock, drop_shields
@@ -92,7 +93,8 @@ class SimProcess(Generic[T]):
 
     def pause(self) -> None:
         """Freeze the process, as SIGSTOP does. Its connections stay open."""
-        self._net.clock.pause(self.ip)
+        if self.up:
+            self._net.clock.pause(self.ip)
 
     def resume(self) -> None:
         """Resume a paused process, as SIGCONT does."""
@@ -106,6 +108,7 @@ class SimProcess(Generic[T]):
         SIMULATED_HOST.set(self._host)
         THREADS_IN_PLACE.set(True)
         has_started = False
+        failure_observers.append(self._fail_at_assertion)
         try:
             with self._scope:
                 async with block() as self.value:
@@ -116,10 +119,20 @@ class SimProcess(Generic[T]):
             if self.up:  # errors in a killed process are expected
                 raise
         finally:
+            failure_observers.remove(self._fail_at_assertion)
             self._exit(dark=False)
             self._ended.set()
         if not has_started:  # a handler has killed it before its block was entered
             task_status.started()
+
+    def _fail_at_assertion(self, _message_id: str, error: Exception | None) -> None:
+        """A consumer would turn a handler's failed `assert` into a retry, and the test would pass."""
+
+        async def fail(error: AssertionError) -> None:
+            raise error
+
+        if isinstance(error, AssertionError) and HOST.get() == self.ip and self.up:
+            self._nursery.start_soon(fail, error)
 
     async def _end_without_grace(self) -> None:
         """A cancelled `App` would give its jobs time to finish, and its consumers time to commit."""

@@ -15,15 +15,11 @@ import anyio
 import sniffio
 
 from trimq.client.callbacks import call_in_thread
-from trimq.client.client import Client
 from trimq.client.handlers import CLOSE_GRACE_S
 from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import Filter, Message, Received, raise_if_outcome
+from trimq.client.model import Filter, Received, raise_if_outcome
 from trimq.client.request_reply import PolicyOf, refuse_late_retry
-from trimq.client.timing import Backoff
 from trimq.client.unawaited import Calls, call_checked, noting, recording, require_awaited
-from trimq.errors import NotStored, SendUnknown
-from trimq.logs import library_log
 from trimq.message.names import DLQ_PREFIX
 from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
@@ -33,9 +29,6 @@ from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
 from trimq.tasks.running import Run, thread_calls
 from trimq.tasks.task import Definition
-from trimq.wire.reasons import Reason
-
-log = library_log(__name__)
 
 __all__ = ["CallNext", "Group", "Handler", "Host", "Middleware", "dispatcher"]
 
@@ -136,7 +129,7 @@ def dispatcher(
         if handler.task is not None:
             await host.workers[handler.task].store_result(message, result)
         elif result is not None and handler.to is not None:
-            await _send_output(run.client, Message.of(handler.to, result))
+            await run.client.send(handler.to, result)
 
     async def handle_in_scope(message: Received) -> None:
         with anyio.CancelScope() as scope:  # no generator's context manager: that would alter a frozen exception
@@ -148,22 +141,6 @@ def dispatcher(
     if not has_threads:
         return handle
     return partial(_call_apart, handle_in_scope, None) if is_task else handle_in_scope
-
-
-async def _send_output(client: Client, output: Message) -> None:
-    """Send a handler's result, also through an outage, which would otherwise run the handler again."""
-    backoff = Backoff(client.instance.rng)
-    while True:
-        try:
-            await client._sender.send(output)
-            return
-        except (NotStored, SendUnknown) as error:
-            if error.reason not in ("", Reason.NOT_LEADER):  # a broker has refused it
-                raise
-            log.warning(
-                "cannot send the result of a handler, will retry", extra={"topic": output.topic, "error": error}
-            )
-        await anyio.sleep(backoff.next_s())
 
 
 def _declared_topic(group: Group, message: Received) -> str:
