@@ -359,7 +359,7 @@ def _resends_are_retries() -> AbstractContextManager[None]:
 class _CalledFailed(NotStored):
     """Raised in place of `SendUnknown`, so that an unknown outcome is reported as definitely not stored."""
 
-    def __init__(self, text: str, *, id: str = "") -> None:
+    def __init__(self, text: str, *, id: str = "", reason: str = "") -> None:
         super().__init__(text)
 
 

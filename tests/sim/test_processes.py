@@ -65,7 +65,7 @@ async def test_a_plain_function_runs_in_simulated_time(sim):
 
     @app.task(timeout=5)
     def double(number: int) -> int:
-        asyncio.run(anyio.lowlevel.checkpoint())
+        anyio.run(anyio.lowlevel.checkpoint, backend="asyncio")
         return number * 2
 
     await sim.spawn(app.open)
@@ -172,3 +172,16 @@ async def test_a_pause_does_not_keep_a_killed_process_alive(sim):
         await trio.sleep(1e-7)
         worker.pause()
     assert not worker.up
+
+
+def test_a_job_does_not_outlive_its_test():
+    calls = []
+
+    async def scenario(sim):
+        app, bill = shop(calls)
+        await sim.spawn(app.open)
+        await bill.send(1)
+        await trio.sleep(1)
+
+    run_simulation(scenario, seed=1, settings=ONE_NODE)
+    assert calls == [1]

@@ -51,6 +51,7 @@ async def work(stage: Stage, service: Service, name: str, copy: int, message: Re
         job.queue, job.stored = message.queue, (message.stored_ms - START_MS) / 1000
     run = Run(job, copy, attempt, HOST.get(), job.round, "push" not in service.mode, message.queue.group)
     behaviour = "succeeds" if job.is_repaired else job.behaviour
+    run.number = len(journal.runs)
     run.beside = sum((other.host, other.job.topic) == (run.host, job.topic) for other in journal.running())
     job.all_runs.append(run)
     journal.runs.append(run)

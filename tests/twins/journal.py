@@ -36,6 +36,8 @@ class Run(Span):
     is_popped: bool
     group: str
     """The replica group that delivered it."""
+    number: int = 0
+    """Its place among all runs, since many start at the same simulated time."""
     beside: int = 0
     """The number of its service's handlers that were running in its process at its start."""
     outcome: str = "interrupted"

@@ -8,7 +8,7 @@ from itertools import pairwise
 from math import ceil, inf
 
 from tests.twins.application import CRON_PERIOD_S, CRON_TOPIC
-from tests.twins.events import DeleteTopic
+from tests.twins.events import DeleteTopic, StallWorker
 from tests.twins.journal import Entry, Job, Journal, Run
 from tests.twins.program import ATTEMPTS
 from trimq.sim.cluster import START_MS
@@ -131,10 +131,22 @@ def _enter_order(journal: Journal, jobs: list[Job]) -> None:
     ordered = [job for job in jobs if job.service.is_ordered and job.is_in_order and job.first_round]
     for earlier, job in pairwise(ordered):
         are_simultaneous = job.action is not earlier.action and job.called == earlier.called
-        if job.first_round[0].start < earlier.settled and not are_simultaneous:
+        if are_simultaneous:
+            continue
+        began_too_early = job.first_round[0].start < earlier.settled or job.runs[0].number < earlier.runs[0].number
+        if began_too_early or _ends_on_the_older(journal, earlier, job):
             detail = f"in {earlier.queue} and {job.queue}"
             entry = Entry(job.name, earlier, job.topic, detail, start=earlier.created, end=earlier.settled)
             journal.entries["overtaken", earlier.name] = entry
+
+
+def _ends_on_the_older(journal: Journal, earlier: Job, job: Job) -> bool:
+    """Return whether a key was repeated out of order. Redriven jobs and those of a stalled worker have left it."""
+    last = earlier.runs[-1]
+    was_stalled = any(last.host in each.hosts for each in journal.events if isinstance(each.step, StallWorker))
+    if earlier.is_repaired or job.is_repaired or was_stalled or earlier.queue != job.queue:
+        return False
+    return job.runs[-1].number < last.number
 
 
 def _enter_moves(journal: Journal, jobs: list[Job]) -> None:

@@ -405,7 +405,7 @@ class DeadLetters:
             progress = await redrive_progress(self._instance, self._session, self.group, queue)
             at = first if again else max(first, progress.done)
             while at < end:
-                batch = await reader.read(queue, at, max=PAGE, wait=0)
+                batch = await reader._read_before(end, queue, at, max=PAGE)
                 for message in batch.messages:
                     redriven = message.offset in progress
                     if message.offset < end and (again or not redriven):

@@ -470,7 +470,7 @@ class _Scan:
             stop = min(self.end, start + self.step)
             found: list[Received] = []
             while at < stop:
-                batch = await reader.read(self.queue, at, max=min(stop - at, READ_MAX), wait=0)
+                batch = await reader._read_before(stop, self.queue, at, max=min(stop - at, READ_MAX))
                 found += [message for message in batch.messages if message.offset < stop]
                 at = batch.next_offset if batch.next_offset > at else stop
             self.buffer.extend(found if self.forward else reversed(found))

@@ -209,7 +209,7 @@ async def ids_from(
     found: dict[str, list[int]] = {}
     _, end = await there.bounds(target)
     while at < end:
-        got = await there.read_stored(target, at, max=READ_MAX, wait=0, inspect=True)
+        got = await there.read_stored(target, at, max=READ_MAX, wait=0, inspect=True, known_end=end)
         for record in unpack_records(got.body, check_body=False):
             if wanted(record):
                 found.setdefault(unique_id(record), []).append(record.queue_offset)

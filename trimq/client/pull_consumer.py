@@ -125,6 +125,16 @@ class PullConsumer:
                 responds.
         """
         pulled = await self.read_stored(queue, offset, max=max, wait=wait, filter=filter, replica=replica)
+        return self._batch_of(pulled, queue, filter)
+
+    async def _read_before(
+        self, end: int, queue: Queue, offset: int, *, max: int, filter: Filter = EVERYTHING
+    ) -> Batch:
+        """Read the next batch of a range that is known to reach to `end`."""
+        pulled = await self.read_stored(queue, offset, max=max, wait=0, filter=filter, known_end=end)
+        return self._batch_of(pulled, queue, filter)
+
+    def _batch_of(self, pulled: Pulled, queue: Queue, filter: Filter) -> Batch:
         messages: list[Received] = []
         if pulled.code == ResponseCode.SUCCESS:
             messages = decode_records(pulled.body, queue, filter, self._owner)
@@ -141,16 +151,18 @@ class PullConsumer:
         replica: str | None = None,
         uid: int | None = None,
         inspect: bool = False,
+        known_end: int = 0,
     ) -> Pulled:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a replica that lags does not
+        pass for the end of the queue.
         """
         deadline = deadline_for(self._instance.default_timeout)
         while True:
             at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
-            if wait or replica or not pulled.puts_off(at):
+            if wait or replica or not pulled.puts_off(at, known_end):
                 return pulled
             # A caller that does not wait would take the empty batch for the end of the queue.
             if anyio.current_time() >= deadline:
@@ -512,9 +524,7 @@ class _Reading(Protocol):
 
     async def queues(self, topic: str) -> Sequence[Queue]: ...
 
-    async def read(
-        self, queue: Queue, offset: Position, *, max: int = 32, wait: float = 15.0, filter: Filter = ...
-    ) -> Batch: ...
+    async def _read_before(self, end: int, queue: Queue, offset: int, *, max: int, filter: Filter = ...) -> Batch: ...
 
 
 class _Polling(Protocol):
@@ -630,7 +640,9 @@ class _Run:
     async def next(self) -> Received | None:
         while not self._messages and self._offset < self._end:
             count = min(READ_COUNT, self._end - self._offset)
-            batch = await self._consumer.read(self._queue, self._offset, max=count, wait=0, filter=self._wanted)
+            batch = await self._consumer._read_before(
+                self._end, self._queue, self._offset, max=count, filter=self._wanted
+            )
             if batch.next_offset < self._offset and max(batch.next_offset, self._start) < batch.end_offset:
                 self._offset = max(batch.next_offset, self._start)  # other messages have replaced lost ones
                 continue

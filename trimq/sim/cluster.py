@@ -589,7 +589,7 @@ def run_simulation(
                     for node in sim.nodes:
                         node.resume()
                     for process in sim.processes:
-                        process.resume()
+                        process._kill(power=False)
                 nursery.cancel_scope.cancel()
 
     run_deterministic(main, seed)

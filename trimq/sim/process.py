@@ -84,12 +84,15 @@ class SimProcess(Generic[T]):
         With `power`, the brokers see silence instead of a connection reset. The process's tasks are cancelled, so
         their `finally` blocks run, unlike in a real crash.
         """
+        self._kill(power=power)
+        await self._ended.wait()
+
+    def _kill(self, *, power: bool) -> None:
         if self.up:
             self._exit(dark=power)
             self._scope.cancel()
             self._nursery.start_soon(self._end_without_grace)  # the caller may be one of its tasks
             self.resume()  # SIGKILL also kills a stopped process
-        await self._ended.wait()
 
     def pause(self) -> None:
         """Freeze the process, as SIGSTOP does. Its connections stay open."""
@@ -136,9 +139,10 @@ class SimProcess(Generic[T]):
 
     async def _end_without_grace(self) -> None:
         """A cancelled `App` would give its jobs time to finish, and its consumers time to commit."""
-        while not self._ended.is_set():
-            drop_shields(self._task, within=self._scope)
-            await trio.sleep(1e-6)
+        with trio.CancelScope(shield=True):  # the simulation may be ending
+            while not self._ended.is_set():
+                drop_shields(self._task, within=self._scope)
+                await trio.sleep(1e-6)
 
     def _exit(self, *, dark: bool) -> None:
         if self.up:

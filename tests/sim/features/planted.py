@@ -17,7 +17,7 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.consuming.send_back import SendBackProcessor
 from broker.deferred.delay import DelayLevels
 from broker.deferred.timer import TimerProcessor
-from broker.deferred.transactions import TransactionChecks, TransactionProcessor, committed
+from broker.deferred.transactions import TransactionChecks, TransactionProcessor
 from broker.filter.selection import SqlFilter
 from broker.log.offset_commits import CommitBuffer
 from broker.logical.moves import Moves
@@ -48,9 +48,7 @@ def _commit_leaves_the_half() -> Patch:
     """A commit makes the message visible but omits operation 17, so the half message stays open."""
 
     def make(_: Any) -> Any:
-        def commit(self: TransactionProcessor, half: Any, request: Any) -> None:
-            message = committed(half)
-            assert message is not None
+        def commit(self: TransactionProcessor, half: Any, message: Any, request: Any) -> None:
             self._admission.put_batch([message], request.later())
 
         return commit

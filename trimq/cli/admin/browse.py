@@ -179,7 +179,7 @@ async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerato
             held = f"valid offsets are {first} to {end - 1}" if first < end else "the queue is empty"
             raise NoRoute(f"{queue} has no message at offset {at}", advice=held)
     while at < end:
-        batch = await reader.read(queue, at, max=READ_MAX, wait=0, filter=filter)
+        batch = await reader._read_before(end, queue, at, max=READ_MAX, filter=filter)
         for message in batch.messages:
             if message.offset >= end or (until is not None and message.stored_ms >= to_ms(until)):
                 return
