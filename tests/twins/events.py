@@ -249,11 +249,11 @@ class BackUpAndRestore(Event):
 
     async def run(self, stage: Stage, occurrence: Occurrence) -> None:
         THREADS_IN_PLACE.set(True)
-        cluster, admin, accounts = stage.cluster, stage.operator.mq.admin, stage.program.layout.accounts
+        cluster, accounts = stage.cluster, stage.program.layout.accounts
         async with stage.alone():
             await stage.waits.until_done("the send of")
             with stage.waits.waiting_for("open transactions"):
-                while (await stage.operator.command("transactions", admin.transactions)).open:  # noqa: ASYNC110
+                while (await stage.operator.command("transactions", stage.operator.mq.admin.transactions)).open:  # noqa: ASYNC110
                     await trio.sleep(2)
             had_relay, waiting = stage.relay is not None, stage.cancel_result_waits()
             await stage.stop_application()

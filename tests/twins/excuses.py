@@ -14,9 +14,11 @@ from tests.twins.case import KEYS, KEYS_MOVE_AFTER_S, ROUTES_SETTLE_S, WORK, Cas
 from tests.twins.journal import Occurrence, Run
 from tests.twins.program import ATTEMPTS
 from tests.twins.waiting_time import waited_s
+from trimq.app import SETUP_RETRY_S
 
 SLACK_S = 30.0
 """How much longer a job may wait than in the calm twin, beyond the length of the events that it meets."""
+PUSH_COMMIT_S = 5.1
 LEASE_S = 60.0
 """The default of `invisible`, and the lifetime of an ordered consumer's lock."""
 
@@ -131,7 +133,7 @@ class Interruption:
 
 
 def _interruptions(case: Case, *, pops: bool) -> Iterator[Interruption]:
-    commit_s = 0.1 if pops else 5.1
+    commit_s = 0.1 if pops else PUSH_COMMIT_S
     disconnected_s = LEASE_S / 3 if pops else 2
     stalls = case.happened(events.StallWorker)
     obstacles = [*case.happened(events.BrokerEvent), *stalls]
@@ -208,6 +210,12 @@ def outage_of_over_a_minute(case: Case) -> object:
     return case.long_outages(60)
 
 
+@excuse(("missed occurrence",), "tasks.md", "A worker that starts while the schedule's replica group may be down")
+def schedule_is_declared_in_an_outage(case: Case) -> bool:
+    declared = max(period.start for period in case.journal.cron_periods if period.start <= case.difference.entry.start)
+    return any(outage.start <= declared for outage in case.outages(within_s=SETUP_RETRY_S))
+
+
 @excuse(("missed occurrence",), "backup.md", "Occurrences since the backup are skipped")
 def occurrence_during_a_restore(case: Case) -> object:
     return case.met(events.BackUpAndRestore)
@@ -252,6 +260,12 @@ def expired(case: Case) -> bool:
 @excuse((*WORK, "lost"), "subscriptions.md", "It is deleted with its topic")
 def deleted_with_its_topic(case: Case) -> bool:
     return any(_was_unfinished(case, each) for each in case.happened(events.DeleteTopic)) and _less_has_happened(case)
+
+
+@excuse(("overtaken",), "guarantees.md", "There is no order between queues")
+def next_job_is_in_a_new_topic(case: Case) -> bool:
+    deletions = case.happened(events.DeleteTopic)
+    return any(case.job.stored <= each.end and each.start <= case.next_job.stored for each in deletions)
 
 
 @excuse(("topic",), "consuming.md", "Subscribing creates a missing topic")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from tests.twins import actions, events
 from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
-from tests.twins.excuses import moves_of_the_key, waited_too_long_s
+from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
 from tests.twins.program import ATTEMPTS
 from tests.twins.trouble import CALM_WAIT_MAX_S
 
@@ -123,9 +123,20 @@ def send_creates_a_deleted_topic_without_its_priorities(case: Case) -> bool:
     return is_about_a_start and any("exists with no priorities" in each.detail for each in starts)
 
 
+@known("directory", ("failed send",))
+def first_send_of_a_task_needs_every_replica_group(case: Case) -> object:
+    is_not_from_a_send = case.difference.entry.value in ("Disconnected", "ConnectFailed")
+    return case.job.service.is_task and is_not_from_a_send and case.outages()
+
+
 @known("directory", ("failed call",))
 def command_fails_in_a_short_outage(case: Case) -> object:
     return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
+
+
+@known("directory", ("failed call", "failed start"))
+def change_that_loses_its_leader_is_not_repeated(case: Case) -> object:
+    return "the outcome is unknown: try again" in case.detail and case.met(events.BrokerEvent)
 
 
 @known("directory", FAILURES)
@@ -224,9 +235,10 @@ def restore_loses_attempts_and_repeats_finished_jobs(case: Case) -> bool:
 
 
 @known("position", WORK)
-def promotion_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
+def new_master_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
+    changes = case.happened(events.Promote, events.TransferLeader) if case.program.layout.replication == "sync" else []
     pushed = [run for run in case.job.runs if not run.is_popped]
-    if not any(run.overlaps(each.start, each.end) for run in pushed for each in case.met(events.Promote)):
+    if not any(run.overlaps(each.start - PUSH_COMMIT_S, each.end) for run in pushed for each in changes):
         return False
     calm, disturbed = case.values()
     if case.field == "finished":

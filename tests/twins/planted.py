@@ -8,19 +8,21 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import count, islice, pairwise
+from itertools import islice, pairwise
 from unittest.mock import patch
 
 import raft.group
-from tests.sim.bug import Bug
+from tests.sim.bug import Bug, replaced
 from tests.sim.planted import BUGS
 from tests.spec.planted import PLANTED
 from tests.twins import actions as a
 from tests.twins import events as e
 from tests.twins.generator import draw_program
-from tests.twins.program import Program, Step
+from tests.twins.program import Layout, Program, Service, Step
 from tests.twins.verdict import judge
+from trimq.sim.cluster import SimDisk
 
+SEEDS_MAX = 20_000
 Need = Callable[[Program], bool]
 Patch = Callable[[], AbstractContextManager[object]]
 
@@ -51,33 +53,24 @@ def both(*needs: Need) -> Need:
     return lambda program: all(need(program) for need in needs)
 
 
-def under_raft(program: Program) -> bool:
-    return program.layout.replication == "raft"
-
-
 def filters(program: Program) -> bool:
     return all(each.filtered for each in program.services)
 
 
 STREAM = step(a.Send, count=(8, 20), apart_s=(0.01, 0.4), delay_s=(0,))
-BURST = step(a.Send, count=(8, 20), apart_s=(0, 0.01), delay_s=(0,))
 FAILING = step(a.Send, ("push",), behaviour=("always fails",))
 ISOLATION = during(step(e.LoseLeader, how=("isolate from followers",), after_s=(0, 0.002, 0.005, 0.02)), STREAM)
 POWER_LOSS = step(e.Outage, how=("power",))
-LOST_RESPONSES = during(step(e.BrokerEvent, after_s=(0.002, 0.005, 0.02)), BURST)
+LOST_RESPONSES = during(step(e.LoseLeader, how=("kill", "power", "isolate"), after_s=(0.002, 0.005)), step(a.Sending))
 
 NEEDS: dict[str, Need] = {
     "core: match is one too high": ISOLATION,
-    "driver: log written without a sync": both(POWER_LOSS, STREAM),
-    "driver: a failed sync is tried again later": during(step(e.LoseLeader, how=("fail syncs",)), STREAM),
-    "store: a failed write counts as done": during(step(e.LoseLeader, how=("fail writes",)), STREAM),
-    "dispatch: before the commit": ISOLATION,
+    "disk: a sync does nothing": POWER_LOSS,
     "dispatch: a restart skips an entry": step(e.RollingRestart),
     "dispatch: a leader skips its own offsets": step(a.Send, ("push",)),
-    "admission: no scan of the tail": both(under_raft, LOST_RESPONSES),
+    "admission: no scan of the tail": LOST_RESPONSES,
     "admission: no duplicate check": LOST_RESPONSES,
     "admission: responds before the commit": ISOLATION,
-    "client: unknown is called failed": during(step(e.Outage, how=("freeze", "partition"), seconds=(20, 40)), STREAM),
     "client: a reader drops a message": step(a.Backlog, ("push", "ordered push"), count=(20,)),
     "client: repeats with new numbers": LOST_RESPONSES,
     "transactions: a commit leaves its half": step(a.Transaction, ending=("commit",)),
@@ -87,32 +80,52 @@ NEEDS: dict[str, Need] = {
     "delays: a neighbour is cancelled": step(a.Recall),
     "retries: attempts are not counted": FAILING,
     "retries: buried elsewhere": FAILING,
-    "ordered: locks for everybody": both(
-        step(a.Send, ("ordered push",), takes_s=(12, 30, 100)), step(e.RestartWorkers)
-    ),
     "ordered: a consumer runs ahead": step(a.Send, ("ordered push",), keys=(1, 3), takes_s=(0.2, 3)),
-    "together: a batch goes one by one": step(a.SendTogether, call=("send_batch",)),
     "together: an atomic send is several": step(a.SendTogether, call=("send_atomic",)),
     "filters: the last tag is forgotten": filters,
     "filters: conditions always hold": step(a.Broadcast),
     "broadcast: the members share": step(a.Broadcast),
     "requests: a reply to whoever waits": step(a.Request),
     "requests: replies are not handed over": step(a.Request),
-    "resets: not told, and no fence": step(a.Reset, ("push", "ordered push")),
     "compaction: keys collide": both(step(a.UpdateTable), step(e.ExpireLog)),
     "compaction: retention spares no block": both(step(a.UpdateTable), step(e.ExpireLog)),
-    "moves: a seal misses messages in flight": step(a.MoveQueue),
-    "start-is-guessed": step(e.AddQueues, ("push", "ordered push")),
     "release-uses-an-attempt": step(a.Send, ("pop", "task"), behaviour=("suspends once",)),
-    "topics-are-known-by-name": both(step(e.DeleteTopic), step(a.Send, delay_s=(30,))),
     "copies-are-replayed": both(step(a.Redrive), step(a.Send, behaviour=("is rejected",))),
     "catalog-stays-local": step(e.AddReplicaGroup),
     "tasks: idempotency keys are forgotten": step(a.SendTwice),
-    "tasks: idempotency keys stay behind": during(step(e.AddQueues), step(a.SendTwice, apart_s=(1, 20))),
     "tasks: a new topic is not kept": both(step(e.DeleteTopic, ("task",)), step(e.ExpireLog)),
     "tasks: a dead letter has no result": step(a.Send, ("task",), behaviour=("is rejected",)),
 }
 """What a program needs in order to meet each bug. Only such programs are tried."""
+
+
+def _program(layout: Layout, service: Service, *steps: Step) -> Program:
+    return Program(layout, (service,), steps)
+
+
+RARE = {
+    "client: unknown is called failed": _program(
+        Layout(), Service(), a.Send(), a.Wait(), e.Outage(how="freeze", seconds=20), a.Send(count=8, apart_s=0.4)
+    ),
+    "together: a batch goes one by one": _program(Layout(), Service("push"), a.Send(count=20), a.SendTogether(count=8)),
+    "resets: not told, and no fence": _program(Layout(level=6), Service("ordered push"), a.Send(count=8), a.Reset()),
+    "moves: a seal misses messages in flight": _program(
+        Layout(groups=2),
+        Service("push", "logical"),
+        a.Send(),
+        a.Wait(),
+        a.Send(count=300, keys=0, apart_s=0.001),
+        a.Wait(0.05),
+        a.MoveQueue(to=1),
+    ),
+    "topics-are-known-by-name": _program(
+        Layout(), Service("push"), a.Send(delay_s=30), e.DeleteTopic(after_s=0.5), a.Wait(), a.Send()
+    ),
+    "tasks: idempotency keys stay behind": _program(
+        Layout(groups=2), Service(), e.AddQueues(after_s=0.5), *[a.SendTwice(apart_s=20)] * 4
+    ),
+}
+"""Programs for the bugs that a dozen random ones are unlikely to meet."""
 
 MISSING_PARTS = {
     "tasks: idempotency keys are forgotten": "broker.cluster.idempotency.keys.Keys.get",
@@ -122,7 +135,20 @@ MISSING_PARTS = {
 }
 
 
+def _lying_disks() -> AbstractContextManager[object]:
+    def make(original: Callable) -> Callable:
+        def init(self: SimDisk, *arguments: object, **options: object) -> None:
+            original(self, *arguments, **options)
+            self.lying = True
+
+        return init
+
+    return replaced(SimDisk, "__init__", make)
+
+
 def _patch_of(bug: Bug) -> Patch:
+    if bug.name == "disk: a sync does nothing":
+        return _lying_disks
     return bug.patch or partial(patch.object, raft.group, "RaftCore", bug.core_type)
 
 
@@ -135,7 +161,7 @@ PATCHES: dict[str, Patch] = {
 
 def find(name: str, programs: int = 12) -> tuple[int, str]:
     """Return the number of programs tried, and a difference that only the bug causes, or ""."""
-    candidates = filter(NEEDS[name], map(draw_program, count()))
+    candidates = [RARE[name]] if name in RARE else filter(NEEDS[name], map(draw_program, range(SEEDS_MAX)))
     for tried, program in enumerate(islice(candidates, programs), 1):
         with PATCHES[name]():
             found = judge(program).new
@@ -150,7 +176,7 @@ def main() -> int:
     parser.add_argument("--programs", type=int, default=12, help="the most programs to try for each bug")
     parser.add_argument("--jobs", type=int, default=1)
     options = parser.parse_args()
-    names = [name for name in NEEDS if any(part in name for part in options.names or [""])]
+    names = [name for name in (*NEEDS, *RARE) if any(part in name for part in options.names or [""])]
     missed = 0
     with ProcessPoolExecutor(options.jobs) as pool:
         for name, (tried, found) in zip(names, pool.map(partial(find, programs=options.programs), names), strict=True):

@@ -9,6 +9,7 @@ from tests.twins.events import (
     BackUpAndRestore,
     DeleteTopic,
     KillWorker,
+    LoseLeader,
     Outage,
     Promote,
     RestartNameServers,
@@ -45,7 +46,13 @@ EXAMPLES = {
     "send creates a deleted topic without its priorities": program(
         ONE, Service("priority task"), Send(), DeleteTopic(after_s=0.5), Wait(), Send(), Wait(), Deploy()
     ),
+    "first send of a task needs every replica group": program(
+        TWO, TASK, Outage(group=1, how="freeze", seconds=20), Wait(), Send(sender="new")
+    ),
     "command fails in a short outage": program(TWO, TASK, Outage(how="stop", seconds=2), Wait(), Redrive()),
+    "change that loses its leader is not repeated": program(
+        Layout("raft"), TASK, LoseLeader(how="fail writes"), Wait(0.05), Deploy(retry_delays=(2,))
+    ),
     "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(3), Deploy()),
     "waiting send is overtaken": program(
         TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
@@ -73,7 +80,7 @@ EXAMPLES = {
     "restore loses attempts and repeats finished jobs": program(
         ONE, TASK, Send(count=8, behaviour="fails twice"), BackUpAndRestore(after_s=2)
     ),
-    "promotion sends back a consumer that has lost nothing": program(
+    "new master sends back a consumer that has lost nothing": program(
         Layout("sync"), Service("ordered push"), Send(takes_s=30), Promote(after_s=2), Promote(after_s=3)
     ),
 }

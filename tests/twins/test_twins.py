@@ -59,6 +59,6 @@ def test_an_excuse_quotes_the_manual(excuse):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", planted.NEEDS)
+@pytest.mark.parametrize("name", [*planted.NEEDS, *planted.RARE])
 def test_a_planted_bug_is_found(name):
     assert planted.find(name)[1]

@@ -109,10 +109,13 @@ def _untruths_without_events(job: Job, letters: list) -> Iterator[str]:
 
 
 def _is_deleted(journal: Journal, run: Run) -> bool:
-    """Return whether its worker has had time to learn that the message was deleted with its topic."""
+    """Return whether its worker has had time to learn that the message was deleted with its topic.
+
+    A dead letter outlasts its topic, and may be redriven.
+    """
     job = run.job
     deletions = [each for each in journal.events if isinstance(each.step, DeleteTopic) and each.topic == job.topic]
-    if not job.sender or not any(job.stored < each.start and each.end < run.start for each in deletions):
+    if run.round or not job.sender or not any(job.stored < each.start and each.end < run.start for each in deletions):
         return False
     obstacles = [each for each in journal.events if each.groups or run.host in each.hosts or each in deletions]
     return not any(each.overlaps(run.start - NEWS_WITHIN_S, run.start) for each in obstacles)
