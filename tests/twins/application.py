@@ -51,8 +51,10 @@ async def work(stage: Stage, service: Service, name: str, copy: int, message: Re
         job.queue, job.stored = message.queue, (message.stored_ms - START_MS) / 1000
     run = Run(job, copy, attempt, HOST.get(), job.round, "push" not in service.mode, message.queue.group)
     behaviour = "succeeds" if job.is_repaired else job.behaviour
+    has_suspended = any(each.outcome == "suspended" for each in job.all_runs if each.copy == copy)
     run.number = len(journal.runs)
     run.beside = sum((other.host, other.job.topic) == (run.host, job.topic) for other in journal.running())
+    job.ids.add(message.id)
     job.all_runs.append(run)
     journal.runs.append(run)
     if not service.is_task:
@@ -68,7 +70,7 @@ async def work(stage: Stage, service: Service, name: str, copy: int, message: Re
         if behaviour == "hangs once" and attempt == 1:
             run.outcome = "failed"
             await trio.sleep_forever()
-        if behaviour == "suspends once" and not any(each.outcome == "suspended" for each in job.all_runs):
+        if behaviour == "suspends once" and not has_suspended:
             run.outcome = "suspended"
             raise Suspend
         if behaviour == "is rejected":

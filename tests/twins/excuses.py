@@ -285,9 +285,14 @@ def topic_is_deleted_meanwhile(case: Case) -> object:
     return is_about_the_topic and case.met(events.DeleteTopic)
 
 
-@excuse(("untrue",), "idempotency.md", "They go with their topic")
+@excuse(("untrue", *WORK), "idempotency.md", "They go with their topic")
 def idempotency_key_is_deleted(case: Case) -> object:
-    return case.subject.startswith("the number of ids") and case.met(events.DeleteTopic)
+    """A repeat of its send is stored as a second message."""
+    if case.field == "untrue":
+        return case.subject.startswith("the number of ids") and case.met(events.DeleteTopic)
+    calm, disturbed = case.values()
+    is_at_most_twice = disturbed <= 2 * calm if case.field == "finished" else set(disturbed) == set(calm)
+    return case.job.is_idempotent and len(case.job.ids) == 2 and is_at_most_twice and case.met(events.DeleteTopic)
 
 
 @excuse(("untrue", "topic"), "quotas.md", "what an admin or a restore has created")

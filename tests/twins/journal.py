@@ -69,6 +69,8 @@ class Job:
     queue: Queue | None = None
     sender: str = ""
     id: str = ""
+    ids: set[str] = field(default_factory=set)
+    """Those of the messages as which it has arrived."""
     is_in_order: bool = False
     """Whether it must run after the jobs of its key whose sends were called before."""
     refused: set[int] = field(default_factory=set)

@@ -105,8 +105,12 @@ def new_topic_misses_a_replica_group(case: Case) -> bool:
     return are_alike and len(disturbed) < len(calm) and bool(was_hindered or case.happened(events.DeleteTopic))
 
 
-@known("directory", ("failed send", *KEYS))
+@known("directory", ("failed send", "topic", *KEYS))
 def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
+    if case.field == "topic":  # so that new queues reach only a part of it
+        shares = case.difference.disturbed.value.values() if case.difference.disturbed else ()
+        is_uneven = len({share.write_queues for share in shares}) > 1
+        return is_uneven and case.happened(events.DeleteTopic) and case.happened(events.AddQueues)
     if case.field == "failed send":
         return "cannot be created here automatically" in case.detail and case.preceded_by(events.DeleteTopic)
     return case.has_changed_queue and any(

@@ -87,8 +87,6 @@ NEEDS: dict[str, Need] = {
     "broadcast: the members share": step(a.Broadcast),
     "requests: a reply to whoever waits": step(a.Request),
     "requests: replies are not handed over": step(a.Request),
-    "compaction: keys collide": both(step(a.UpdateTable), step(e.ExpireLog)),
-    "compaction: retention spares no block": both(step(a.UpdateTable), step(e.ExpireLog)),
     "release-uses-an-attempt": step(a.Send, ("pop", "task"), behaviour=("suspends once",)),
     "copies-are-replayed": both(step(a.Redrive), step(a.Send, behaviour=("is rejected",))),
     "catalog-stays-local": step(e.AddReplicaGroup),
@@ -117,6 +115,9 @@ RARE = {
         a.Send(count=300, keys=0, apart_s=0.001),
         a.Wait(0.05),
         a.MoveQueue(to=1),
+    ),
+    "compaction: keys collide": _program(
+        Layout(), Service(), *[a.UpdateTable()] * 20, e.ExpireLog(), a.Wait(65), e.ExpireLog()
     ),
     "topics-are-known-by-name": _program(
         Layout(), Service("push"), a.Send(delay_s=30), e.DeleteTopic(after_s=0.5), a.Wait(), a.Send()

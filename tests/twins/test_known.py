@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Redrive, Send, Wait
+from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Pause, Redrive, Send, Wait
 from tests.twins.events import (
     AddQueues,
     AddWorker,
@@ -51,7 +51,7 @@ EXAMPLES = {
     ),
     "command fails in a short outage": program(TWO, TASK, Outage(how="stop", seconds=2), Wait(), Redrive()),
     "change that loses its leader is not repeated": program(
-        Layout("raft"), TASK, LoseLeader(how="fail writes"), Wait(0.05), Deploy(retry_delays=(2,))
+        Layout("raft"), TASK, LoseLeader(how="fail writes", seconds=6), Pause()
     ),
     "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(3), Deploy()),
     "waiting send is overtaken": program(
