@@ -266,6 +266,7 @@ class BackUpAndRestore(Event):
             await stage.operator.command(
                 "a restore", lambda: restore(stage.operator.mq, folder, (), {}, _quietly, accounts=accounts)
             )
+            stage.restored_at = trio.current_time()
             await stage.start_application()
             if had_relay:
                 await stage.start_relay()

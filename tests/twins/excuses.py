@@ -52,6 +52,8 @@ def allowed_wait_s(case: Case, until: float) -> float:
     due = job.created + job.delay_s
     for occurrence in case.happened(events.Event):
         allowed_s += max(0, min(occurrence.end, until) - max(occurrence.start, job.created))
+        if isinstance(occurrence.step, events.BackUpAndRestore) and occurrence.overlaps(job.created, until):
+            allowed_s += job.delay_s * job.has_delay_level  # the level starts again
         is_failure = isinstance(occurrence.step, events.BrokerEvent | events.StallWorker)
         is_failure &= not isinstance(occurrence.step, events.AddReplicaGroup | events.TransferLeader)
         if is_failure and occurrence.overlaps(due - LEASE_S * job.service.is_ordered, until):
@@ -190,7 +192,8 @@ def suspect_is_interrupted_again(case: Case) -> bool:
 @excuse(WORK, "retries.md", "below [feature level](upgrade.md#feature-levels) 7, every timeout uses an attempt")
 def timeout_below_level_7(case: Case) -> bool:
     """Each failure that the job meets may take one attempt, which may be its last."""
-    failures = len(case.met(events.BrokerEvent, events.StallWorker, events.KillWorker))
+    failures = len(case.met(events.BrokerEvent, events.StallWorker))
+    failures += len(case.met(events.KillWorker, within_s=LEASE_S))  # its poll outlasts a worker that loses power
     if case.program.layout.level >= 7 or not failures or "push" in case.job.service.mode:
         return False
     calm, disturbed = case.values()
@@ -277,6 +280,14 @@ def nobody_has_created_it_again(case: Case) -> bool:
 @excuse(("untrue",), "subscriptions.md", "unread messages that retention has deleted")
 def removed_between_lag_and_drain(case: Case) -> object:
     return case.subject.startswith("the lag") and case.met(events.ExpireLog, events.DeleteTopic)
+
+
+@excuse(("untrue",), "retries.md", "runs it alone again or makes it a dead letter")
+def lag_counts_a_job_that_has_killed_its_last_worker(case: Case) -> bool:
+    if not case.subject.startswith("the lag"):
+        return False
+    lag, delivered = map(int, case.difference.entry.value.split(", instead of "))
+    return 0 < lag - delivered <= sum(job.is_intruder for job in case.journal.jobs_of(case.difference.entry.topic))
 
 
 @excuse(("failed send", "failed call", "failed start"), "sending.md", "or after the topic's deletion")

@@ -89,10 +89,6 @@ class Job:
         return int(self.name.rpartition("-")[2])
 
     @property
-    def due(self) -> float:
-        return self.stored + self.delay_s
-
-    @property
     def tag(self) -> str:
         return ("paid", "refunded", "paid", "viewed")[self.number % 4]
 

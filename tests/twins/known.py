@@ -147,7 +147,8 @@ def change_that_loses_its_leader_is_not_repeated(case: Case) -> object:
 def restarted_name_server_is_believed(case: Case) -> object:
     """It knows of no replica group until that registers, and a producer keeps such an answer for a while."""
     if "since the name server started" in case.detail:
-        return case.outages(within_s=30) and case.happened(events.RestartNameServers)
+        leaderless = case.outages(within_s=30) or case.met(events.AddReplicaGroup)
+        return leaderless and case.preceded_by(events.RestartNameServers)
     return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers, within_s=1)
 
 

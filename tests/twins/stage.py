@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import count
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +48,7 @@ class Stage:
         self.relay: SimProcess | None = None
         self.turns: defaultdict[tuple[str, str | None], trio.StrictFIFOLock] = defaultdict(trio.StrictFIFOLock)
         """The application sends the jobs of a key one after the other."""
+        self.restored_at = 0.0
         self.acting = trio.StrictFIFOLock()
         """Held during an action."""
         self._nursery = nursery
@@ -228,13 +230,17 @@ class Stage:
             delayed = [each for each in timers if each.topic.startswith("orders")]
             transactions = await self.operator.ask("transactions", admin.transactions)
             now = trio.current_time()  # those with a delay level are not listed
-            delayed += [job for job in self.journal.jobs.values() if job.has_delay_level and now < job.due + POLL_S]
+            delayed += [job for job in self.journal.jobs.values() if now < self._level_ends(job) + POLL_S]
             if not (rows or delayed or transactions.open):
                 return
             with self.waits.waiting_for(
                 f"{rows} rows, {len(delayed)} delayed messages, {transactions.open} transactions"
             ):
                 await trio.sleep(POLL_S)
+
+    def _level_ends(self, job: Job) -> float:
+        """Return when its delay level ends, which a restore starts again."""
+        return max(job.stored, self.restored_at) + job.delay_s if job.has_delay_level else -inf
 
     async def until_quiet(self) -> None:
         """Wait until the application and the operator can see no more work."""
