@@ -24,7 +24,7 @@ from broker.hooks import Component, blocks_drain, leader_task, on_stored, retain
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
 from broker.log.steady_time import STEP_MS
-from broker.metadata.ops import Op, TopicPut, key_of, tid_of
+from broker.metadata.ops import LEVEL_7, Op, TopicPut, key_of, tid_of
 from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
@@ -187,9 +187,26 @@ class DeliveryLoop(Component, ABC):
         Return the number of messages stored, or None if the log is busy. In that case, retry after awaiting `capacity`.
         """
         try:
+            if creation := self._transit_for(records):
+                self._admission.put_batch([], ops=creation, settled=self._settled)
             return len(self._copier.put([PendingCopy(record, convert) for record in records], ops, self._settled))
         except Overloaded:
             return None
+
+    def _transit_for(self, records: Sequence[Record]) -> list[Op]:
+        """Return the op that creates the transit topic, if it is missing and one of the records' queues has moved.
+
+        A send with an idempotency key, which needs level 7, has not created it.
+        """
+        view = self._admission.view
+        creation = transit_topic(view.tables)
+        if not creation or not view.tables.topics.logical or view.tables.settings.feature_level < LEVEL_7:
+            return []
+        for message in filter(None, map(real_message, records)):
+            topic = view.topic(message.topic)
+            if topic is not None and topic.physical(message.queue_id) is None:
+                return creation
+        return []
 
     def _log(self, ops: Sequence[Op], messages: Sequence[PutMessage] = ()) -> bool:
         """Append progress, with any messages that are not copies.

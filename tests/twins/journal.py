@@ -68,6 +68,7 @@ class Job:
     stored: float = inf
     queue: Queue | None = None
     sender: str = ""
+    has_own_producer: bool = False
     id: str = ""
     ids: set[str] = field(default_factory=set)
     """Those of the messages as which it has arrived."""

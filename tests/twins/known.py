@@ -118,6 +118,16 @@ def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
     )
 
 
+@known("directory", KEYS)
+def producer_keeps_the_queues_that_it_has_guessed(case: Case) -> bool:
+    """Its send has created the topic, while a replica group was away."""
+    first = min(case.journal.jobs_of(case.job.topic), key=lambda job: job.called)
+    obstacles = case.happened(events.BrokerEvent, events.RestartNameServers)
+    was_hindered = any(each.overlaps(first.created, first.stored) for each in obstacles)
+    is_its_key = first.sender in (case.job.sender, case.next_job.sender)
+    return case.has_changed_queue and case.job.topic in case.journal.creations and was_hindered and is_its_key
+
+
 @known("directory", ("failed start", "stalled"))
 def send_creates_a_deleted_topic_without_its_priorities(case: Case) -> bool:
     starts = [entry for (field, _), entry in case.journal.entries.items() if field == "failed start"]

@@ -100,6 +100,8 @@ async def send_one(stage: Stage, job: Job, sender: Sender, *, idempotent: bool) 
 async def send_with_producer(stage: Stage, jobs: list[Job], sender: Sender, call: str) -> list[Receipt]:
     """Send them with one call of a producer. After an unknown outcome, it repeats the same `Message` objects."""
     messages: list[Message] = []
+    for job in jobs:
+        job.has_own_producer = True
     may_be_stored = False
 
     async def send(copy: int) -> list[Receipt]:

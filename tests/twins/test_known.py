@@ -43,6 +43,15 @@ EXAMPLES = {
     "senders create a deleted topic piecemeal": program(
         TWO, ORDERED_TASK, Send(count=8), DeleteTopic(after_s=0.5), Wait(), Send(count=20, apart_s=0.4)
     ),
+    "producer keeps the queues that it has guessed": program(
+        TWO,
+        Service("pop", by_pattern=True),
+        Outage(how="stop", seconds=2),
+        Wait(),
+        Send(count=8),
+        Wait(25),
+        Send(count=8, sender="new"),
+    ),
     "send creates a deleted topic without its priorities": program(
         ONE, Service("priority task"), Send(), DeleteTopic(after_s=0.5), Wait(), Send(), Wait(), Deploy()
     ),

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.seeds import tiered
 from tests.twins import planted
-from tests.twins.actions import Deploy, Redrive, Send, Wait
+from tests.twins.actions import Deploy, MoveQueue, Redrive, Send, Wait
 from tests.twins.events import Promote, RollingRestart
 from tests.twins.excuses import EXCUSES
 from tests.twins.generator import draw_program, shrink
@@ -17,6 +17,11 @@ from tests.twins.verdict import judge
 DOCS = Path(__file__).parents[2] / "docs"
 
 REGRESSIONS = {
+    "a delayed message with an idempotency key follows its logical queue": Program(
+        Layout(groups=2),
+        (Service("push", "logical"),),
+        (Send(count=8, delay_s=5, idempotent=True), Wait(), MoveQueue(to=1)),
+    ),
     "a redrive does not take a former master's silence for the end": Program(
         Layout("sync", groups=2),
         (Service("pop", "created", from_first=True, in_app=False),),

@@ -134,7 +134,8 @@ def _enter_order(journal: Journal, jobs: list[Job]) -> None:
     ordered = [job for job in jobs if job.service.is_ordered and job.is_in_order and job.first_round]
     for earlier, job in pairwise(ordered):
         are_simultaneous = job.action is not earlier.action and job.called == earlier.called
-        if are_simultaneous:
+        are_of_two_producers = job.has_own_producer != earlier.has_own_producer and job.called < earlier.stored
+        if are_simultaneous or are_of_two_producers:
             continue
         began_too_early = job.first_round[0].start < earlier.settled or job.runs[0].number < earlier.runs[0].number
         if began_too_early or _ends_on_the_older(journal, earlier, job):
