@@ -258,7 +258,7 @@ class BackUpAndRestore(Event):
             had_relay, waiting = stage.relay is not None, stage.cancel_result_waits()
             await stage.stop_application()
             occurrence.groups += cluster.machines
-            folder = stage.folder / f"backup-{len(stage.journal.events)}"
+            folder = stage.folder / f"backup-{stage.journal.events.index(occurrence)}"
             await stage.operator.command(
                 "a backup", lambda: save(stage.operator.mq, folder, (), _quietly, accounts=accounts)
             )

@@ -253,7 +253,9 @@ def _less_has_happened(case: Case) -> bool:
 @excuse((*WORK, "lost"), "retention.md", "whether or not they were consumed")
 def expired(case: Case) -> bool:
     job = case.job
-    if job.service.is_task and case.program.layout.level >= 7 and case.field != "stored result":
+    is_kept = job.service.is_task and case.program.layout.level >= 7
+    is_reset_when_done = job.round and any(run.outcome == "finished" for run in job.first_round)
+    if is_kept and case.field != "stored result" and not is_reset_when_done:
         return False
     is_about_what_it_left = job.has_last_run and case.field in ("stored result", "dead letters", "lost")
     expiries = [each for each in case.happened(events.ExpireLog) if job.created + each.step.RETENTION_S <= each.end]

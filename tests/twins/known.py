@@ -120,21 +120,24 @@ def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
 
 @known("directory", KEYS)
 def producer_keeps_the_queues_that_it_has_guessed(case: Case) -> bool:
-    """Its send has created the topic, while a replica group was away."""
-    first = min(case.journal.jobs_of(case.job.topic), key=lambda job: job.called)
+    """Its first send met a new topic, while a replica group was away."""
+    jobs = sorted(case.journal.jobs_of(case.job.topic), key=lambda job: job.called)
+    firsts = [next(job for job in jobs if job.sender == each.sender) for each in (case.job, case.next_job)]
     obstacles = case.happened(events.BrokerEvent, events.RestartNameServers)
-    was_hindered = any(each.overlaps(first.created, first.stored) for each in obstacles)
-    is_its_key = first.sender in (case.job.sender, case.next_job.sender)
-    return case.has_changed_queue and case.job.topic in case.journal.creations and was_hindered and is_its_key
+    was_hindered = any(each.overlaps(first.created, first.stored) for each in obstacles for first in firsts)
+    return case.has_changed_queue and case.job.topic in case.journal.creations and was_hindered
 
 
-@known("directory", ("failed start", "stalled"))
-def send_creates_a_deleted_topic_without_its_priorities(case: Case) -> bool:
+@known("directory", ("failed start", "stalled", "topic"))
+def send_creates_a_tasks_deleted_topic_as_a_plain_one(case: Case) -> object:
+    if case.field == "topic":
+        shares = case.difference.disturbed.value.values() if case.difference.disturbed else ()
+        is_a_tasks = any(job.service.is_task for job in case.journal.jobs_of(case.subject))
+        return is_a_tasks and any(not share.attributes for share in shares) and case.happened(events.DeleteTopic)
     starts = [entry for (field, _), entry in case.journal.entries.items() if field == "failed start"]
-    is_about_a_start = "exists with no priorities" in case.detail or "start of a worker" in str(
-        case.difference.entry.value
-    )
-    return is_about_a_start and any("exists with no priorities" in each.detail for each in starts)
+    if case.field == "stalled":
+        return any("exists with no priorities" in each.detail for each in starts)
+    return "exists with no priorities" in case.detail
 
 
 @known("directory", ("failed send",))

@@ -13,6 +13,7 @@ from tests.twins.events import (
     Outage,
     Promote,
     RestartNameServers,
+    RollingRestart,
     SendPoison,
 )
 from tests.twins.known import KNOWN
@@ -44,15 +45,16 @@ EXAMPLES = {
         TWO, ORDERED_TASK, Send(count=8), DeleteTopic(after_s=0.5), Wait(), Send(count=20, apart_s=0.4)
     ),
     "producer keeps the queues that it has guessed": program(
-        TWO,
+        Layout("sync", groups=2),
         Service("pop", by_pattern=True),
-        Outage(how="stop", seconds=2),
-        Wait(),
-        Send(count=8),
+        RollingRestart(),
+        Send(count=3, sender="patient", apart_s=4),
+        Wait(8),
+        Send(count=8, sender="new", keys=1, apart_s=4),
         Wait(25),
-        Send(count=8, sender="new"),
+        Send(sender="new"),
     ),
-    "send creates a deleted topic without its priorities": program(
+    "send creates a tasks deleted topic as a plain one": program(
         ONE, Service("priority task"), Send(), DeleteTopic(after_s=0.5), Wait(), Send(), Wait(), Deploy()
     ),
     "first send of a task needs every replica group": program(
