@@ -200,11 +200,14 @@ class DeliveryLoop(Component, ABC):
         """
         view = self._admission.view
         creation = transit_topic(view.tables)
-        if not creation or not view.tables.topics.logical or view.tables.settings.feature_level < LEVEL_7:
+        if not creation or view.tables.settings.feature_level < LEVEL_7:
             return []
-        for message in filter(None, map(real_message, records)):
-            topic = view.topic(message.topic)
-            if topic is not None and topic.physical(message.queue_id) is None:
+        for record in records:
+            topic = view.topic(properties.get(record.properties, b"REAL_TOPIC") or b"")
+            if topic is None or not topic.renumbers:
+                continue
+            message = real_message(record)
+            if message is not None and topic.physical(message.queue_id) is None:
                 return creation
         return []
 
