@@ -106,6 +106,9 @@ RARE = {
         Layout(), Service(), a.Send(), a.Wait(), e.Outage(how="freeze", seconds=20), a.Send(count=8, apart_s=0.4)
     ),
     "together: a batch goes one by one": _program(Layout(), Service("push"), a.Send(count=20), a.SendTogether(count=8)),
+    "ordered: locks for everybody": _program(
+        Layout(level=6), Service("ordered push"), a.Send(count=8, takes_s=12), e.RestartWorkers(after_s=2)
+    ),
     "resets: not told, and no fence": _program(Layout(level=6), Service("ordered push"), a.Send(count=8), a.Reset()),
     "moves: a seal misses messages in flight": _program(
         Layout(groups=2),
