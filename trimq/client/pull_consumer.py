@@ -113,7 +113,6 @@ class PullConsumer:
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
         broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
-        With `wait=0`, it raises `NoRoute` if a message is there and no replica serves it within the client's timeout.
 
         Args:
             queue: The queue to read.
@@ -156,15 +155,15 @@ class PullConsumer:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a replica that lags does not
-        pass for the end of the queue.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read that a lagging
+        replica answers with nothing is repeated, and raises `NoRoute` at the client's timeout.
         """
         deadline = deadline_for(self._instance.default_timeout)
         while True:
             at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
-            if wait or replica or not pulled.puts_off(at, known_end):
+            is_put_off = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset == at
+            if not is_put_off or at >= known_end:
                 return pulled
-            # A caller that does not wait would take the empty batch for the end of the queue.
             if anyio.current_time() >= deadline:
                 raise NoRoute(f"no replica of {queue.group} serves the messages of {queue} now")
             await anyio.sleep(PUT_OFF_S)

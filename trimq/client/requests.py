@@ -103,11 +103,6 @@ class Pulled:
     epoch: int = NO_EPOCH
     """The log's epoch in which `next_offset` is valid. It changes whenever the log may have lost messages."""
 
-    def puts_off(self, offset: int, known_end: int) -> bool:
-        """Return whether there is a message at `offset` that this replica does not serve, as when it lags."""
-        is_stuck = self.code == ResponseCode.PULL_RETRY_IMMEDIATELY and self.next_offset == offset
-        return is_stuck and offset < max(self.end_offset, known_end)
-
 
 class BrokerApi:
     """The broker requests of one client."""
