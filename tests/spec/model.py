@@ -822,7 +822,8 @@ class Model:
         because a later request would find the backlog gone.
         """
         lowest, highest = self.lag(sub)
-        lowest = min(lowest, len(backlog_before & self.backlog(sub)))
+        if sub.online:
+            lowest = min(lowest, len(backlog_before & self.backlog(sub)))
         if lowest <= lag <= highest:
             if sub.online and 0 < lowest == highest:
                 self.reached["exact lags"] += 1
@@ -868,10 +869,13 @@ class Model:
                 self.bury(sub, number)
         want = Counter(sub.letters)
         for number in sorted(have | want):
-            fewest = want[number] - sub.doubtful_letters[number]
-            most = want[number] + sub.spare_letters[number]
+            message = self.messages[number]
+            fewest = most = want[number]
+            if number in sub.tolerated or message.topic.deleted or self._optional(message):
+                fewest -= sub.doubtful_letters[number]
+                most += sub.spare_letters[number]
             if not fewest <= have[number] <= most:
-                return f"{sub.group} has {have[number]} dead letters of {self.messages[number]}, not {want[number]}"
+                return f"{sub.group} has {have[number]} dead letters of {message}, not {want[number]}"
         return ""
 
     def redrive(self, group: str, number: int, to: str) -> None:
