@@ -204,3 +204,16 @@ def test_a_call_ends_at_its_default_timeout_and_a_scenario_at_its_limit():
 @simulate(seeds=1, settings=SimSettings(broker={"preferred_leader": "n1"}))
 async def test_broker_settings_override_those_of_the_simulator(sim: Simulation) -> None:
     assert await sim.until(lambda: sim.leader("broker-a") is sim.nodes[1], 30)
+
+
+def test_a_power_loss_brings_no_file_back_to_a_wiped_disk():
+    async def scenario(sim: Simulation) -> None:
+        node = sim.nodes[0]
+        (disk,) = node.disks.values()
+        await disk.unlink(disk.paths()[0])  # its directory is not synced
+        await node.kill()
+        disk.wipe()
+        disk.crash()
+        assert disk.paths() == []
+
+    run_simulation(scenario, seed=1)

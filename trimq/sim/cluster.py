@@ -151,7 +151,7 @@ class SimDisk(MemoryFileSystem):
 
     def wipe(self) -> None:
         """Delete everything, as if the disk had been replaced."""
-        for path in self.paths():
+        for path in [*self._names, *self._durable_names]:
             self.remove(path)
         self._dirs = {""}
         self._durable_dirs = {""}
