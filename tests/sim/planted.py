@@ -72,7 +72,8 @@ def _lying_disks(world: World) -> None:
 # -- the driver and the store -----------------------------------------------------------------------------------------
 
 
-def _unsynced_log() -> AbstractContextManager[None]:
+@contextmanager
+def _unsynced_log() -> Iterator[None]:
     def make(original: Any) -> Any:
         async def append(self: CommitLog, entries: Any, *, sync: bool = True) -> None:
             await original(self, entries, sync=False)
@@ -80,7 +81,8 @@ def _unsynced_log() -> AbstractContextManager[None]:
 
         return append
 
-    return replaced(CommitLog, "append", make)
+    with replaced(CommitLog, "append", make), replaced(CommitLog, "begin_append", lambda _: lambda *_, **__: False):
+        yield
 
 
 def _unsynced_hard_state() -> AbstractContextManager[None]:

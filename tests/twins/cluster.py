@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -29,8 +31,15 @@ class Machine(SimNode):
         self.cluster = cluster
         self.group = group
         rng = random.Random(f"{self.sim.seed}/{self.name}/disk")
-        disk = SimDisk(self.sim.clock, rng, latency_s=0.0005, jitter_s=0.0005, segment_bytes=SEGMENT_BYTES)
-        self.disks = {group: disk}
+        self.disk = SimDisk(self.sim.clock, rng, latency_s=0.0005, jitter_s=0.0005, segment_bytes=SEGMENT_BYTES)
+        self.disks = {group: self.disk}
+
+    @contextmanager
+    def slow_syncs(self, seconds: float) -> Iterator[None]:
+        fault = self.disk.stall("sync", seconds)
+        yield
+        if fault in self.disk.faults:  # a kill has removed it
+            self.disk.faults.remove(fault)
 
     def configs(self) -> list[BrokerConfig]:
         members = self.cluster.machines[self.group]
@@ -131,7 +140,7 @@ class Cluster:
         """Replace all disks and name servers."""
         for machine in self.all_machines():
             await machine.kill()
-            machine.disks[machine.group].wipe()
+            machine.disk.wipe()
         for number in range(SETTINGS.name_servers):
             await self.sim.restart_name_server(number)
         for machine in self.all_machines():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
+from itertools import product
 from typing import ClassVar
 
 import trio
@@ -20,6 +22,8 @@ from trimq.sim.deterministic import THREADS_IN_PLACE
 
 EVENTS: dict[type[Event], float] = {}
 """The weight with which each kind of event is drawn."""
+
+DISK_CALLS = {"fail syncs": "sync", "fail writes": "write"}
 
 
 def event(weight: float) -> Callable[[type[Event]], type[Event]]:
@@ -89,12 +93,12 @@ class LoseLeader(GroupEvent):
             links = cluster.cut([leader.ip], [*followers, *stage.sim.name_server_ips, *cluster.client_hosts()])
         elif self.how == "isolate from followers":
             links = cluster.cut([leader.ip], followers)
-        elif self.how.startswith("fail"):
-            leader.disks[leader.group].fail("sync" if self.how == "fail syncs" else "write")
+        elif self.how in DISK_CALLS:
+            leader.disk.fail(DISK_CALLS[self.how])
         else:
             await leader.kill(power=self.how == "power")
         await trio.sleep(self.seconds)
-        if self.how.startswith("fail"):
+        if self.how in DISK_CALLS:
             await leader.kill(power=True)  # to replace its disk controller
         cluster.heal(links)
         leader.resume()
@@ -153,7 +157,7 @@ class Outage(BrokerEvent):
     """One replica group, or all, cannot be reached."""
 
     group: int | None = one_of(0, 1, 2, None)
-    how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition")
+    how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition", "fail syncs", "fail writes")
     seconds: float = one_of(1, 2, 2, 20, 40, 100, 100)
 
     def fits(self, program: Program) -> bool:
@@ -173,14 +177,19 @@ class Outage(BrokerEvent):
                     machine.pause()
                 elif self.how == "stop":
                     nursery.start_soon(machine.stop)
+                elif self.how in DISK_CALLS:
+                    machine.disk.fail(DISK_CALLS[self.how])
                 elif self.how != "partition":
                     nursery.start_soon(partial(machine.kill, power=self.how == "power"))
         await trio.sleep(self.seconds)
+        if self.how in DISK_CALLS:
+            for machine in machines:
+                await machine.kill(power=True)
         cluster.heal(links)
         for machine in machines:
             machine.resume()
             await machine.start()
-        if self.how == "power" and cluster.layout.replication == "sync":
+        if self.how in ("power", *DISK_CALLS) and cluster.layout.replication == "sync":
             await self._promote_where_needed(stage, occurrence.groups)
 
     async def _promote_where_needed(self, stage: Stage, groups: list[str]) -> None:
@@ -193,6 +202,44 @@ class Outage(BrokerEvent):
                 await stage.operator.insist(
                     "a promotion", partial(stage.operator.mq.admin.promote_master, group, longest.node_id)
                 )
+
+
+@event(weight=5)
+class SlowDisks(Event):
+    """Syncs take longer, and followers lag. Other failures may happen meanwhile."""
+
+    spared: str = one_of("none", "the leader", "the followers", "one follower")
+    sync_s: float = one_of(0.3, 0.05)
+    seconds: float = one_of(10, 2)
+
+    lock = "disks"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        with ExitStack() as stack:
+            for group, machines in stage.cluster.machines.items():
+                leaders = [each for each in machines if each is stage.sim.leader(group)]
+                followers = [each for each in machines if each not in leaders]
+                spared = {"the leader": leaders, "the followers": followers, "one follower": followers[:1]}
+                for machine in machines:
+                    if machine not in spared.get(self.spared, ()):
+                        stack.enter_context(machine.slow_syncs(self.sync_s))
+            await trio.sleep(self.seconds)
+
+
+@event(weight=5)
+class ResetConnections(Event):
+    """A firewall between the application and the brokers loses its state."""
+
+    times: int = one_of(1, 3)
+    apart_s: float = one_of(0.1, 1)
+
+    lock = "firewall"
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        for _ in range(self.times):
+            for host, machine in product(stage.cluster.client_hosts(), stage.cluster.all_machines()):
+                stage.sim.net.reset(host, machine.ip)
+            await trio.sleep(self.apart_s)
 
 
 @event(weight=7)

@@ -54,7 +54,7 @@ def allowed_wait_s(case: Case, until: float) -> float:
         allowed_s += max(0, min(occurrence.end, until) - max(occurrence.start, job.created))
         if isinstance(occurrence.step, events.BackUpAndRestore) and occurrence.overlaps(job.created, until):
             allowed_s += job.delay_s * job.has_delay_level  # the level starts again
-        is_failure = isinstance(occurrence.step, events.BrokerEvent | events.StallWorker)
+        is_failure = isinstance(occurrence.step, events.BrokerEvent | events.StallWorker | events.ResetConnections)
         is_failure &= not isinstance(occurrence.step, events.AddReplicaGroup | events.TransferLeader)
         if is_failure and occurrence.overlaps(due - LEASE_S * job.service.is_ordered, until):
             allowed_s += LEASE_S

@@ -25,12 +25,12 @@ def draw_program(seed: int) -> Program:
     rng = random.Random(f"{seed}/twins")
     program, pair = _draw_cluster_for(rng, *PAIRS[seed % len(PAIRS)])
     actions, events = _favouring_some(rng, ACTIONS), _favouring_some(rng, EVENTS)
-    scenes = [[_draw_step(rng, actions, program)] for _ in range(rng.randint(2, 5))]
-    scenes += [_at_a_busy_time(rng, program, pair)]
+    scenes = [_at_a_busy_time(rng, program, pair)]  # first, so that its event waits for no other
     for _ in range(rng.randint(1, 2)):
         together = [_draw_step(rng, events, program) for _ in range(rng.choice((1, 1, 2, 3)))]
         scenes.append(_at_a_busy_time(rng, program, [*together, _draw_step(rng, actions, program)]))
-    rng.shuffle(scenes)
+    for _ in range(rng.randint(2, 5)):
+        scenes.insert(rng.randint(0, len(scenes)), [_draw_step(rng, actions, program)])
     steps = [step for scene in scenes for step in (*scene, Wait.draw(rng))]
     return replace(program, steps=tuple(steps), seed=seed)
 

@@ -156,6 +156,12 @@ def change_that_loses_its_leader_is_not_repeated(case: Case) -> object:
     return "the outcome is unknown: try again" in case.detail and case.met(events.BrokerEvent)
 
 
+@known("directory", ("schedule",))
+def worker_that_starts_in_an_outage_changes_no_schedule(case: Case) -> bool:
+    deployed = max(each.end for each in case.journal.actions if isinstance(each.step, actions.Deploy))
+    return bool(case.difference.disturbed) and any(each.overlaps(deployed - 1, deployed) for each in case.outages())
+
+
 @known("directory", FAILURES)
 def restarted_name_server_is_believed(case: Case) -> object:
     """It knows of no replica group until that registers, and a producer keeps such an answer for a while."""

@@ -64,6 +64,9 @@ EXAMPLES = {
     "change that loses its leader is not repeated": program(
         Layout("raft"), TASK, LoseLeader(how="fail writes", seconds=6), Pause()
     ),
+    "worker that starts in an outage changes no schedule": program(
+        TWO, PUSH, Deploy(cron="0 0 1 1 *"), Outage(group=1, how="fail writes", seconds=100), Deploy()
+    ),
     "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(3), Deploy()),
     "waiting send is overtaken": program(
         TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
