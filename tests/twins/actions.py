@@ -18,7 +18,7 @@ from tests.twins.program import ORDERED, UNORDERED, Program, Step, one_of
 from tests.twins.stage import Stage
 from trimq import Message, Received, Sql, Start
 from trimq.admin.placement import Placement
-from trimq.errors import TrimqError
+from trimq.errors import BadRequest, TrimqError
 
 ACTIONS: dict[type[Action], float] = {}
 """The weight with which each kind of action is drawn."""
@@ -309,6 +309,15 @@ class UpdateTable(Action):
             await operator.command("send", partial(sender.producer.send, Message.of("prices", str(value), keys=[key])))
         stage.prices |= {"tea": str(number + 1), f"lamp-{number}": "1"}
 
+        async def send_without_keys() -> str:
+            try:
+                await sender.producer.send_batch([Message.of("prices", "1"), Message.of("prices", "2")])
+            except BadRequest:
+                return "refused"
+            return "stored"
+
+        stage.journal.expect("rows without keys", await operator.command("send", send_without_keys), "refused")
+
 
 # Deploying
 
@@ -385,7 +394,9 @@ class AddGroup(ServiceAction):
         await stage.until_all_is_sent()
 
     async def run(self, stage: Stage) -> None:
-        topic, group = stage.program.topic(self.service), f"audit{len(stage.journal.actions)}"
+        topic = stage.program.topic(self.service)
+        trials = sum(isinstance(each.step, AddGroup) for each in stage.journal.actions)
+        group = "_".join([topic] * (trials + 1))  # the first is the name of the service's retry topic in RocketMQ
         began, start = trio.current_time(), Start.FIRST if self.from_first else Start.LAST
         received = 0
 

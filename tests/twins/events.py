@@ -23,7 +23,11 @@ from trimq.sim.deterministic import THREADS_IN_PLACE
 EVENTS: dict[type[Event], float] = {}
 """The weight with which each kind of event is drawn."""
 
-DISK_CALLS = {"fail syncs": "sync", "fail writes": "write"}
+DISK_FAULTS = {
+    "fail syncs": {"kind": "sync"},
+    "fail one sync": {"kind": "sync", "times": 1},
+    "fail writes": {"kind": "write"},
+}
 
 
 def event(weight: float) -> Callable[[type[Event]], type[Event]]:
@@ -78,7 +82,7 @@ class GroupEvent(BrokerEvent):
 class LoseLeader(GroupEvent):
     """Raft elects another."""
 
-    how: str = one_of("kill", "power", "freeze", "isolate", "isolate from followers", "fail syncs", "fail writes")
+    how: str = one_of("kill", "power", "freeze", "isolate", "isolate from followers", *DISK_FAULTS)
     seconds: float = one_of(1, 6, 25)
 
     def fits(self, program: Program) -> bool:
@@ -93,12 +97,12 @@ class LoseLeader(GroupEvent):
             links = cluster.cut([leader.ip], [*followers, *stage.sim.name_server_ips, *cluster.client_hosts()])
         elif self.how == "isolate from followers":
             links = cluster.cut([leader.ip], followers)
-        elif self.how in DISK_CALLS:
-            leader.disk.fail(DISK_CALLS[self.how])
+        elif self.how in DISK_FAULTS:
+            leader.disk.fail(**DISK_FAULTS[self.how])
         else:
             await leader.kill(power=self.how == "power")
         await trio.sleep(self.seconds)
-        if self.how in DISK_CALLS:
+        if self.how in DISK_FAULTS:
             await leader.kill(power=True)  # to replace its disk controller
         cluster.heal(links)
         leader.resume()
@@ -157,7 +161,7 @@ class Outage(BrokerEvent):
     """One replica group, or all, cannot be reached."""
 
     group: int | None = one_of(0, 1, 2, None)
-    how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition", "fail syncs", "fail writes")
+    how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition", *DISK_FAULTS)
     seconds: float = one_of(1, 2, 2, 20, 40, 100, 100)
 
     def fits(self, program: Program) -> bool:
@@ -177,19 +181,19 @@ class Outage(BrokerEvent):
                     machine.pause()
                 elif self.how == "stop":
                     nursery.start_soon(machine.stop)
-                elif self.how in DISK_CALLS:
-                    machine.disk.fail(DISK_CALLS[self.how])
+                elif self.how in DISK_FAULTS:
+                    machine.disk.fail(**DISK_FAULTS[self.how])
                 elif self.how != "partition":
                     nursery.start_soon(partial(machine.kill, power=self.how == "power"))
         await trio.sleep(self.seconds)
-        if self.how in DISK_CALLS:
+        if self.how in DISK_FAULTS:
             for machine in machines:
                 await machine.kill(power=True)
         cluster.heal(links)
         for machine in machines:
             machine.resume()
             await machine.start()
-        if self.how in ("power", *DISK_CALLS) and cluster.layout.replication == "sync":
+        if self.how in ("power", *DISK_FAULTS) and cluster.layout.replication == "sync":
             await self._promote_where_needed(stage, occurrence.groups)
 
     async def _promote_where_needed(self, stage: Stage, groups: list[str]) -> None:
