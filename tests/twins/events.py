@@ -281,17 +281,24 @@ class ExpireLog(BrokerEvent):
             await trio.sleep(pause_s)
             await self._fill_segments(stage)
         del cluster.settings["reserved_s"]
-        await cluster.restart_in_turn()
+        await self.restart(stage)
+
+    async def restart(self, stage: Stage) -> None:
+        await stage.cluster.restart_in_turn()
 
     async def _fill_segments(self, stage: Stage) -> None:
         async with stage.operator.mq.producer() as producer:
             for group in list(stage.cluster.machines) * 4:
                 filler = Message.of("filler", stage.sim.rng.randbytes(SEGMENT_BYTES // 3))
                 await stage.operator.insist("a filler", partial(producer.send, filler, queue=Queue("filler", group, 0)))
+        await self.take_snapshots(stage)
+        stage.journal.progress("the log has grown")
+
+    async def take_snapshots(self, stage: Stage) -> None:
+        """Do what the brokers would do within three days."""
         for machine in stage.cluster.all_machines():
             for replica in machine.replicas():
-                await replica.store.snapshot()  # as it would within three days
-        stage.journal.progress("the log has grown")
+                await replica.store.snapshot()
 
 
 @event(weight=2)

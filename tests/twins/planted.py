@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from itertools import islice, pairwise
 from unittest.mock import patch
@@ -19,6 +20,7 @@ from tests.twins import actions as a
 from tests.twins import events as e
 from tests.twins.generator import draw_program
 from tests.twins.program import Layout, Program, Service, Step
+from tests.twins.stage import Stage
 from tests.twins.verdict import judge
 from trimq.sim.cluster import SimDisk
 
@@ -66,6 +68,8 @@ LOST_RESPONSES = during(step(e.LoseLeader, how=("kill", "power", "isolate"), aft
 NEEDS: dict[str, Need] = {
     "core: match is one too high": ISOLATION,
     "disk: a sync does nothing": POWER_LOSS,
+    "driver: log written without a sync": POWER_LOSS,
+    "driver: hard state written without a sync": both(POWER_LOSS, lambda p: p.layout.replication == "raft"),
     "dispatch: a restart skips an entry": step(e.RollingRestart),
     "dispatch: a leader skips its own offsets": step(a.Send, ("push",)),
     "admission: no scan of the tail": LOST_RESPONSES,
@@ -90,6 +94,7 @@ NEEDS: dict[str, Need] = {
     "release-uses-an-attempt": step(a.Send, ("pop", "task"), behaviour=("suspends once",)),
     "copies-are-replayed": both(step(a.Redrive), step(a.Send, behaviour=("is rejected",))),
     "catalog-stays-local": step(e.AddReplicaGroup),
+    "batches-skip-a-check": step(a.UpdateTable),
     "tasks: idempotency keys are forgotten": step(a.SendTwice),
     "tasks: a new topic is not kept": both(step(e.DeleteTopic, ("task",)), step(e.ExpireLog)),
     "tasks: a dead letter has no result": step(a.Send, ("task",), behaviour=("is rejected",)),
@@ -97,11 +102,66 @@ NEEDS: dict[str, Need] = {
 """What a program needs in order to meet each bug. Only such programs are tried."""
 
 
+class CrashAfterExpiry(e.ExpireLog):
+    """The brokers have only the snapshots that they take by themselves, and are not stopped cleanly."""
+
+    async def take_snapshots(self, stage: Stage) -> None:
+        pass
+
+    async def restart(self, stage: Stage) -> None:
+        for machine in stage.cluster.all_machines():
+            await machine.kill()
+            await machine.start()
+
+
 def _program(layout: Layout, service: Service, *steps: Step) -> Program:
     return Program(layout, (service,), steps)
 
 
+def _sending_during(layout: Layout, *events: Step) -> Program:
+    """The jobs are delayed, so that only the log has them when the events end."""
+    return _program(layout, Service(), a.Send(), a.Wait(), *events, a.Send(count=8, delay_s=30, apart_s=0.01))
+
+
+def _new_queues_expire_unread(mode: str) -> Program:
+    aging = [a.Send(), a.Wait(100)] * 4
+    backlog = a.Backlog(count=60, keys=0, apart_s=2)
+    return _program(Layout(), Service(mode), *aging, e.AddQueues(), e.ExpireLog(after_s=20), backlog)
+
+
+RAFT = Layout("raft")
+POWER_CUT = e.Outage(how="power", after_s=0.1)
+RESET = e.ResetConnections(after_s=0.02)
+
 RARE = {
+    "core: acknowledges before the write": _sending_during(RAFT, e.SlowDisks(spared="the leader"), POWER_CUT),
+    "core: counts itself before its sync": _sending_during(RAFT, e.SlowDisks(spared="one follower"), POWER_CUT),
+    "driver: a failed sync is tried again later": _sending_during(Layout(), e.Outage(how="fail syncs")),
+    "driver: syncs again after a failed sync": _sending_during(Layout(), e.Outage(how="fail one sync")),
+    "store: a failed write counts as done": _sending_during(Layout(), e.Outage(how="fail writes")),
+    "store: retention without a snapshot": _program(Layout(), Service("push"), a.Send(), CrashAfterExpiry()),
+    "dispatch: producers missing in snapshots": _sending_during(
+        Layout(), e.SlowDisks(), RESET, e.Outage(how="stop", after_s=0.02)
+    ),
+    "dispatch: before the commit": _program(
+        RAFT,
+        Service("push"),
+        a.Send(),
+        a.Wait(),
+        e.LoseLeader(how="isolate from followers", seconds=6),
+        *(a.Send(count=40, keys=0, apart_s=0.1, sender=sender) for sender in ("old", "new")),
+    ),
+    "admission: a duplicate is acknowledged early": _sending_during(
+        Layout(), e.SlowDisks(), RESET, e.Outage(how="power", after_s=0.25)
+    ),
+    "admission: offsets acknowledged before they apply": _program(
+        Layout(level=6), Service("push"), a.Send(), e.SlowDisks(after_s=0.5), a.Wait(), POWER_CUT, a.Backlog()
+    ),
+    "start-is-guessed": _new_queues_expire_unread("push"),
+    "pop: a group begins where memory says": _new_queues_expire_unread("pop"),
+    "retry-topics-collide": _program(
+        Layout(), Service("pop"), a.AddGroup(first="subscribe", then="subscribe"), a.Send(behaviour="fails once")
+    ),
     "client: unknown is called failed": _program(
         Layout(), Service(), a.Send(), a.Wait(), e.Outage(how="freeze", seconds=20), a.Send(count=8, apart_s=0.4)
     ),
@@ -129,7 +189,22 @@ RARE = {
         Layout(groups=2), Service(), e.AddQueues(after_s=0.5), *[a.SendTwice(apart_s=20)] * 4
     ),
 }
-"""Programs for the bugs that a dozen random ones are unlikely to meet."""
+"""Programs for the bugs that a dozen random ones are unlikely to meet. Each is tried with several timings."""
+
+OUT_OF_REACH = {
+    "core: grants before the write": "a voter must restart between two requests of one election",
+    "driver: the vote is not stored": "a voter must restart between two requests of one election",
+    "compaction: retention spares no block": "compaction must fail for the whole retention time",
+    "store: damage is cut off as if torn": "no event damages a store",
+    "returns: another history is not seen": "no event replaces a store",
+    "returns: an old copy votes": "no event replaces a store",
+    "delays: halved after a clock step": "no event sets a clock",
+    "resends: replicates before it responds": "programs use trimq's client",
+    "resends: forwarded counts as delivered": "programs use trimq's client",
+    "resends: every resend is a retry": "programs use trimq's client",
+    "grpc-has-its-own-key-rule": "programs use trimq's client",
+}
+"""Why no program shows these. The campaigns that they were planted for find them."""
 
 MISSING_PARTS = {
     "tasks: idempotency keys are forgotten": "broker.cluster.idempotency.keys.Keys.get",
@@ -165,7 +240,10 @@ PATCHES: dict[str, Patch] = {
 
 def find(name: str, programs: int = 12) -> tuple[int, str]:
     """Return the number of programs tried, and a difference that only the bug causes, or ""."""
-    candidates = [RARE[name]] if name in RARE else filter(NEEDS[name], map(draw_program, range(SEEDS_MAX)))
+    if name in RARE:
+        candidates = (replace(RARE[name], seed=seed) for seed in range(programs))
+    else:
+        candidates = filter(NEEDS[name], map(draw_program, range(SEEDS_MAX)))
     for tried, program in enumerate(islice(candidates, programs), 1):
         with PATCHES[name]():
             found = judge(program).new

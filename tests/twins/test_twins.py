@@ -63,6 +63,10 @@ def test_an_excuse_quotes_the_manual(excuse):
     assert excuse.quote in " ".join((DOCS / excuse.page).read_text().split())
 
 
+def test_every_planted_bug_is_searched_for_or_out_of_reach():
+    assert sorted([*planted.NEEDS, *planted.RARE, *planted.OUT_OF_REACH]) == sorted(planted.PATCHES)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", [*planted.NEEDS, *planted.RARE])
 def test_a_planted_bug_is_found(name):
