@@ -143,16 +143,6 @@ async def test_jobs_wait_a_month_for_their_first_worker_on_a_nearly_full_disk(cl
     assert sorted(billed) == list(range(300))
 
 
-@in_cluster(Setup(nodes=3), groups=1)
-async def test_another_process_gets_a_result_by_id_after_a_failover(cluster, mq):
-    (first, bill, _), (second, same, _) = shop(cluster.connect), shop(cluster.connect)
-    async with first.open():
-        await result_of(job := await bill.send(7))
-    await cluster.sim.leader("broker-a").kill()
-    async with second.sending():
-        assert await result_of(same.job(job.id)) == Invoice(7, Decimal(2))
-
-
 @in_cluster()
 async def test_the_final_error_reaches_the_caller_and_a_redriven_job_can_still_succeed(cluster, mq):
     app, attempts = App(cluster.connect), []
@@ -217,17 +207,6 @@ async def test_a_result_that_nobody_wants_is_not_stored(cluster, mq):
     assert sorted(billed) == [1, 2]
     assert await stored(mq, "bill-results") == []
     assert "notify-results" not in await mq.instance.namesrv.topics()
-
-
-@in_cluster()
-async def test_a_second_send_with_a_key_returns_the_first_job(cluster, mq):
-    (first, bill, billed), (second, same, _) = shop(cluster.connect), shop(cluster.connect)
-    async with first.open(), second.sending():
-        jobs = [await task.options(idempotency_key="order-1").send(1) for task in (bill, same)]
-        assert jobs[0].id == jobs[1].id
-        assert await result_of(jobs[1]) == Invoice(1, Decimal(2))
-        await trio.sleep(2)
-    assert billed == [1]
 
 
 @in_cluster(groups=1)

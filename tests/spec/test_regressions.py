@@ -7,7 +7,6 @@ from tests.spec.group_steps import Pause, SetRetryDelays
 from tests.spec.handler_steps import SendHanging
 from tests.spec.job_steps import (
     AddWorker,
-    BreakConnections,
     Deploy,
     Outage,
     ReplicaGroupDown,
@@ -198,10 +197,6 @@ def test_a_pop_retry_outlasts_its_topics_limit() -> None:
     check(CreateTopic(kind="limited"), StartWorker(), SendSlow(handling="fail once", takes=12), Wait(seconds=15))
 
 
-def test_a_pop_worker_repeats_only_unconfirmed_jobs_after_an_outage() -> None:
-    check(CreateTopic(), StartWorker(), SendMany(), Outage())
-
-
 def test_a_new_leader_accepts_a_repeated_outcome() -> None:
     steps = (CreateTopic(only_on="broker-a"), SendMany(count=400), Join(mode="pop"), Failover())
     assert replay(Program(steps, Setup(nodes=3))).violation is None
@@ -280,14 +275,6 @@ def test_a_failure_that_cannot_be_reported_to_one_replica_group_does_not_hold_up
 def test_a_redriven_lite_message_leaves_the_lag_with_its_topic():
     redriven = Send(key="k1", handling="reject"), Wait(), ToggleLiteTopic(), Redrive(), Wait(), Leave()
     check(CreateParent(), JoinLite(), *redriven, DeleteTopic(), CreateTopic(), CheckLag())
-
-
-def test_a_push_worker_whose_connections_break_repeats_nothing():
-    check(CreateTopic(queues=2), StartWorker(mode="push"), AddWorker(), Wait(), SendMany(), BreakConnections())
-
-
-def test_an_ordered_worker_keeps_its_progress_through_a_long_outage():
-    check(CreateTopic(only_on="broker-a"), StartWorker(mode="ordered"), SendSlow(), Outage(seconds=200))
 
 
 def test_a_removed_replica_group_keeps_no_keys_in_a_route_from_before_its_drain():

@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.seeds import tiered
 from tests.twins import planted
-from tests.twins.actions import Deploy, MoveQueue, Redrive, Send, Wait
-from tests.twins.events import Promote, RollingRestart
+from tests.twins.actions import Deploy, MoveQueue, Redrive, Send, SendTwice, Wait
+from tests.twins.events import LoseLeader, Outage, Promote, ResetConnections, RollingRestart
 from tests.twins.excuses import EXCUSES
 from tests.twins.generator import draw_program, shrink
 from tests.twins.program import Layout, Program, Service
@@ -17,6 +17,19 @@ from tests.twins.verdict import judge
 DOCS = Path(__file__).parents[2] / "docs"
 
 REGRESSIONS = {
+    "another process gets a result after a failover": Program(
+        Layout("raft"), (Service(has_output=True),), (Send(), Wait(), LoseLeader())
+    ),
+    "a second send with a key returns the first job": Program(Layout(), (Service(has_output=True),), (SendTwice(),)),
+    "push workers whose connections break repeat nothing": Program(
+        Layout(), (Service("push"),), (Deploy(workers=2), ResetConnections(after_s=0.1), Send(count=300, takes_s=0.2))
+    ),
+    "an ordered worker keeps its progress through a long outage": Program(
+        Layout(), (Service("ordered push"),), (Send(takes_s=3), Outage(after_s=2, seconds=150))
+    ),
+    "a pop worker repeats only unconfirmed jobs after an outage": Program(
+        Layout(), (Service("pop"),), (Send(count=300, takes_s=0.2), Outage(after_s=0.5, seconds=40))
+    ),
     "a delayed message with an idempotency key follows its logical queue": Program(
         Layout(groups=2),
         (Service("push", "logical"),),
