@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from broker.consuming.recovered_ends import RETURN_S
 from tests.twins import actions, events
 from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
 from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
@@ -258,11 +259,18 @@ def restore_loses_attempts_and_repeats_finished_jobs(case: Case) -> bool:
     return set(calm) == set(disturbed) and not Counter(calm) - Counter(disturbed)
 
 
+def _is_first_of_its_queue_after(case: Case, time: float) -> bool:
+    job = case.job
+    neighbours = [other for other in case.journal.jobs_of(job.topic) if other.queue == job.queue]
+    return time < job.stored < time + RETURN_S and not any(time < other.stored < job.stored for other in neighbours)
+
+
 @known("position", WORK)
 def new_master_sends_back_a_consumer_that_has_lost_nothing(case: Case) -> bool:
     changes = case.happened(events.Promote, events.TransferLeader) if case.program.layout.replication == "sync" else []
     pushed = [run for run in case.job.runs if not run.is_popped]
-    if not any(run.overlaps(each.start - PUSH_COMMIT_S, each.end) for run in pushed for each in changes):
+    was_running = any(run.overlaps(each.start - PUSH_COMMIT_S, each.end) for run in pushed for each in changes)
+    if not (was_running or (pushed and any(_is_first_of_its_queue_after(case, each.end) for each in changes))):
         return False
     calm, disturbed = case.values()
     if case.field == "finished":
