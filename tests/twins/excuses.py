@@ -19,6 +19,8 @@ from trimq.app import SETUP_RETRY_S
 SLACK_S = 30.0
 """How much longer a job may wait than in the calm twin, beyond the length of the events that it meets."""
 PUSH_COMMIT_S = 5.1
+SYNCS_OF_A_COMMIT = 2
+"""An acknowledgement is sent when the batch before it is confirmed, which may wait for another sync first."""
 LEASE_S = 60.0
 """The default of `invisible`, and the lifetime of an ordered consumer's lock."""
 
@@ -141,7 +143,8 @@ def _interruptions(case: Case, *, pops: bool) -> Iterator[Interruption]:
     obstacles = [*case.happened(events.BrokerEvent), *stalls]
     for host, at in case.journal.kills:
         since = min([at, *(each.start for each in obstacles if each.overlaps(at - commit_s, at))])
-        yield Interruption(since - commit_s, at, host)
+        sync_s = max((each.step.sync_s for each in case.happened(events.SlowDisks) if each.overlaps(at, at)), default=0)
+        yield Interruption(since - commit_s - SYNCS_OF_A_COMMIT * sync_s, at, host)
     for host, stop in case.journal.stops:
         for each in obstacles:
             if each.start + 3 <= stop.end <= each.end:
