@@ -115,8 +115,9 @@ def move_is_interrupted(case: Case) -> object:
 
 
 @excuse(("failed start", "failed call"), "upgrade.md", "The level rises only if every replica has announced support")
-def first_schedule_below_level_7(case: Case) -> object:
-    return "a version without cron schedules" in case.detail and case.program.layout.level < 7
+def first_use_of_a_feature_below_level_7(case: Case) -> object:
+    needs_a_level = any(f"a version without {feature}" in case.detail for feature in ("cron schedules", "compaction"))
+    return needs_a_level and case.program.layout.level < 7
 
 
 # Jobs that run again
