@@ -54,7 +54,8 @@ import sniffio
 from trimq.blocking.portal import Portal
 from trimq.client.callbacks import call_in_thread, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
-from trimq.client.handlers import CLOSE_GRACE_S, check_concurrency
+from trimq.client.engine import CLOSE_GRACE_S
+from trimq.client.handlers import check_concurrency
 from trimq.client.model import EVERYTHING, Filter, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
@@ -416,7 +417,7 @@ class App:
                 opening = (client.pop if group.pop else client.subscribe)(filters, group=name, **group.options)
                 consumer: PushConsumer | PopConsumer = await stack.enter_async_context(opening)
                 run.consumers.append(consumer)
-                handlers[name] = dispatcher(group, readers[name], run, host, consumer._retry_policy), group.concurrency
+                handlers[name] = dispatcher(group, readers[name], run, host), group.concurrency
             if self._monitor is not None:
                 self._monitor.watch(run.consumers)
                 handlers = {name: (self._monitor.counting(name, call), most) for name, (call, most) in handlers.items()}
@@ -466,7 +467,7 @@ class App:
         async def run(consumer: PopConsumer | PushConsumer, done: anyio.Event) -> None:
             handler, concurrency = handlers[consumer.group]
             if isinstance(consumer, PopConsumer):
-                consumer._outstanding.is_supervised = True
+                consumer._leases.is_supervised = True
             try:
                 await consumer.run(handler, concurrency=concurrency)
                 if isinstance(consumer, PushConsumer):  # its queues must not wait for the jobs of other groups
@@ -487,7 +488,7 @@ class App:
                         await done.wait()
                 for consumer in consumers:
                     if isinstance(consumer, PopConsumer):
-                        consumer._outstanding.warn_of_unfinished()
+                        consumer._leases.warn_of_unfinished()
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:

@@ -29,13 +29,10 @@ from tests.log.helpers.plain_runs import Server, frame
 from tests.support.admission_bench import Client, Replica, message
 from tests.support.calls import calls, counted_calls
 from tests.support.network import MemoryStream, PromptStream
-from trimq.client.encoding import decode_record
-from trimq.client.handlers import ReadyQueue
-from trimq.client.model import Message, Queue
-from trimq.client.pull_consumer import UNACKNOWLEDGED
+from trimq.client.model import Message
 from trimq.message.batch import BatchElement
 from trimq.message.properties import get
-from trimq.message.record import iter_records, pack_record, unpack_record
+from trimq.message.record import iter_records, pack_record
 from trimq.sim import simulate
 from trimq.tasks.apart import run_apart
 from trimq.tasks.arguments import Arguments
@@ -179,19 +176,6 @@ def test_the_heads_of_stored_records() -> None:
     pytest.importorskip("trimq.message._fast", reason="no C compiler where trimq was installed")
     records = packed() * COUNT
     assert calls(lambda: list(iter_records(records))) / COUNT < 0.1
-
-
-def test_a_wait_for_a_message_under_asyncio() -> None:
-    async def body() -> None:
-        queue, loop = ReadyQueue(), asyncio.get_running_loop()
-        received = decode_record(unpack_record(packed()), Queue("T", "a", 0), frozenset(), UNACKNOWLEDGED)
-        with counted_calls() as found:
-            for _ in range(COUNT):
-                loop.call_soon(queue.offer, [received])
-                await queue.take()
-        assert found["calls"] / COUNT < 89
-
-    asyncio.run(body())
 
 
 def test_the_call_of_a_job_under_asyncio() -> None:

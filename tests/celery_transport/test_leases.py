@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import trio
 
 from tests.client.helpers.jobs import ONE, fill
-from trimq.celery.leases import Leases, Outcome
+from trimq.celery.leases import Leases
 from trimq.celery.window import Window
+from trimq.client.outcomes import DONE
 from trimq.sim import run_simulation
 
 
@@ -20,7 +21,7 @@ def test_an_acknowledgement_outlasts_an_outage_that_is_longer_than_its_lease():
             leases = Leases(SimpleNamespace(mq=mq, runtime=runtime), "g", 30, Window())
             (lease,) = await leases.pop("jobs", "broker-a", 1)
             await sim.nodes[0].kill()
-            lease.settle(Outcome.ACK)
+            lease.finish(DONE)
             await trio.sleep(120)
             await sim.nodes[0].start()
             await trio.sleep(10)

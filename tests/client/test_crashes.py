@@ -44,6 +44,7 @@ async def test_only_the_poison_messages_become_dead_letters(sim: Simulation, cap
         await mq.admin.create_topic("t", queues=2)
         await fill(mq, range(200))
         await workers.supervise(is_done, most=2 * max_attempts + 5)
+        await trio.sleep(10)  # the last member repeats what the others have finished, but not committed
         await workers.stop()
         assert await dead_letters(mq) == [(text, f"its worker died in attempt {max_attempts}") for text in poisons]
         assert (await mq.admin.lag("g")).messages == 0
@@ -260,4 +261,4 @@ async def test_a_suspect_that_is_acknowledged_after_its_cancellation_holds_up_no
                     if len(seen) == 2:
                         await first.ack()
                         await mq.send("t", "later")
-    assert seen == ["1", "2", "3", "later"]
+    assert seen == ["1", "2", "later", "3"]  # it does not wait for the suspects

@@ -144,7 +144,7 @@ async def test_prefetched_messages_do_not_start_after_a_skip(sim, mode, how):
                 async with trio.open_nursery() as nursery:
                     for message in await jobs.receive(max=20):
                         nursery.start_soon(message.ack)
-            assert len(jobs._offered.ready) > 5
+            assert len(jobs._engine.runner.waiting) > 5
             if how == "reset":
                 await mq.admin.reset("g", "jobs", to=Start.LAST)
             else:

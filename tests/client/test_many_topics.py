@@ -9,10 +9,10 @@ import pytest
 
 from tests.client.scripted import Cluster, client_of, run
 from trimq.client.assignment import Assignment
-from trimq.client.delivery import HandlerQueue
 from trimq.client.holds import Holds
 from trimq.client.model import Tag
 from trimq.client.options import PushOptions
+from trimq.client.queue_source import QueueSource
 from trimq.client.routes import Route, Routes
 from trimq.client.timing import map_concurrently
 from trimq.errors import NoRoute
@@ -37,7 +37,7 @@ def test_two_hundred_topics_are_looked_up_concurrently(monkeypatch: pytest.Monke
                 mq.instance,
                 PushOptions(dict.fromkeys(topics, Tag()), group="g", mode="broadcast"),
                 {},
-                cast(HandlerQueue, None),
+                cast(QueueSource, None),
                 Holds(mq.instance, "g", {}, lambda queue: None),
                 mq.instance.tasks,
                 lambda change: None,

@@ -180,19 +180,19 @@ def test_polls_with_a_timeout_of_zero_get_every_message(namesrv: str, fresh: Nam
 
 
 def test_a_poll_waits_for_its_response_after_a_missed_message(namesrv: str, fresh: Names, monkeypatch) -> None:
-    topic, pop, release, released = fresh("jobs"), PopApi.pop, PopLease.release, threading.Event()
+    topic, pop, release, released = fresh("jobs"), PopApi.pop, PopLease.give_back, threading.Event()
 
     async def distant(*args, **options):
         found = await pop(*args, **options)
         await anyio.sleep(0.2)
         return found
 
-    async def noting(*args):
-        await release(*args)
+    async def noting(*args, **options):
+        await release(*args, **options)
         released.set()
 
     monkeypatch.setattr(PopApi, "pop", distant)
-    monkeypatch.setattr(PopLease, "release", noting)
+    monkeypatch.setattr(PopLease, "give_back", noting)
     monkeypatch.setattr("trimq.client.pop_consumer.ROUND_TRIP_S", 30)  # for a busy machine
     with blocking.connect(namesrv) as mq, mq.pop(topic, group=fresh("workers")) as jobs:
         mq.send(topic, b"x")

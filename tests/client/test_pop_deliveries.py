@@ -169,7 +169,7 @@ async def test_prefetching_can_be_turned_off(sim, prefetch, prefetches):
     waiting = []
 
     async def handle(job):
-        waiting.append(len(jobs._offered.ready))
+        waiting.append(len(jobs._engine.runner.waiting))
         await trio.sleep(0.001)
 
     async with sim.client() as mq:

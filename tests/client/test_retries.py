@@ -245,7 +245,7 @@ async def test_a_deleted_topic_that_was_passed_over_holds_up_no_other(sim):
             await trio.sleep(2)
             await mq.admin.delete_topic("a-x")
             await trio.sleep(90)
-            consumer._outstanding.passed_over["a-x", "broker-a"] = None  # as after a release that ends this late
+            consumer._leases.passed_over["a-x", "broker-a"] = None  # as after a release that ends this late
             await mq.send("a-y", "wanted")
             found = []
             for _ in range(5):

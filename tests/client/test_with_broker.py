@@ -239,7 +239,7 @@ def test_a_slow_handler_applies_backpressure_to_fetching(backend: str, namesrv: 
                         await stream.send(trimq.Message(topic=topic, body=b"%d" % number))
                 count = 0
                 async for message in consumer:
-                    assert len(consumer._delivery.offered.ready) < 16
+                    assert len(consumer._engine.runner.waiting) < 16
                     async with message:
                         count += 1
                     if count == 500:

@@ -331,9 +331,9 @@ async def test_a_single_broker_needs_a_stamp_only_until_it_has_flushed(cluster, 
     async with mq.subscribe("t", group="g", start=Start.FIRST) as consumer:
         async with (message := await anext(consumer)):
             raise DeadLetter("declined")
-        assert message._home.stamps
+        assert message._home.lease.stamps
         await trio.sleep(11)
-        assert not message._home.stamps
+        assert not message._home.lease.stamps
 
 
 def test_a_failure_does_not_resend_the_stamps_of_all_other_queues(monkeypatch):

@@ -482,7 +482,7 @@ class Received:
         self._operation: Operation | None = None
 
     def __enter__(self) -> Self:
-        self._portal.act(partial(self._inner._home.entered, self._inner))
+        self._portal.act(self._inner._home.entered)
         self._operation = self._inner._begin_operation()  # in this thread, where the block runs
         return self
 
@@ -907,7 +907,7 @@ class PopConsumer:
         return self._inner.group
 
     def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S, timeout: float | None = None) -> list[Received]:
-        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds.
+        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds or the consumer stops.
 
         One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
         per queue at a time.
@@ -1026,12 +1026,14 @@ class PullConsumer:
         replica: str | None = None,
         uid: int | None = None,
         inspect: bool = False,
+        known_end: int = 0,
         timeout: float | None = None,
     ) -> Pulled:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read that a lagging
+        replica answers with nothing is repeated, and raises `NoRoute` at the client's timeout.
         """
         return self._portal.call(
             partial(
@@ -1044,6 +1046,7 @@ class PullConsumer:
                 replica=replica,
                 uid=uid,
                 inspect=inspect,
+                known_end=known_end,
             ),
             timeout,
         )

@@ -22,13 +22,14 @@ from trimq.celery.bindings import TaskBindings
 from trimq.celery.confirms import Unconfirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.feeds import Binding, Feed
-from trimq.celery.leases import Lease, Outcome
+from trimq.celery.leases import Lease, rejected
 from trimq.celery.names import OWN_TOPIC, is_control_exchange, is_reply_exchange, is_reply_queue
 from trimq.celery.notices import warn_ignored, warn_once
 from trimq.celery.revocations import revoked_by
 from trimq.celery.routing import Declaration, feed_binding, matches, reply_binding, topic_tag
 from trimq.celery.session import Session
 from trimq.celery.tasks import Reading, TaskQueue
+from trimq.client.outcomes import DONE, RELEASED, Outcome
 from trimq.client.telemetry import untraced
 from trimq.errors import BadRequest, Denied, Disconnected, SendUnknown, TrimqError
 from trimq.logs import library_log
@@ -440,7 +441,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if not worker.is_running() or isinstance(error, TrimqError):
                 raise
             log.exception("rejecting a message that the worker cannot process")
-            self._settle(message.delivery_tag, Outcome.REJECT, f"not a valid task: {error!r}")
+            self._settle(message.delivery_tag, rejected(f"not a valid task: {error!r}"))
 
     def _message(self, delivery: Lease | tuple[Feed, Envelope], no_ack: bool) -> Any:
         envelope = delivery.envelope if isinstance(delivery, Lease) else delivery[1]
@@ -454,43 +455,43 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
                 worker.mark_revoked(envelope["headers"]["id"])
         self._unacked[tag] = delivery
         if no_ack:
-            self._settle(tag, Outcome.ACK)
+            self._settle(tag, DONE)
         return self.Message(envelope, channel=self)
 
     # --- outcomes
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in [tag for tag in tuple(self._unacked) if tag <= delivery_tag] if multiple else [delivery_tag]:
-            self._settle(tag, Outcome.ACK)
+            self._settle(tag, DONE)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        self._settle(delivery_tag, Outcome.RELEASE if requeue else Outcome.REJECT, "rejected by the consumer")
+        self._settle(delivery_tag, RELEASED if requeue else rejected("rejected by the consumer"))
 
     def basic_recover(self, requeue: bool = False) -> None:
         if not requeue:
             raise BadRequest("trimq does not support recover(requeue=False)")
         for tag in tuple(self._unacked):
-            self._settle(tag, Outcome.RELEASE)
+            self._settle(tag, RELEASED)
 
     def task_finished(self, delivery_tag: int) -> None:
         """Acknowledge a task from any thread. Celery would do that from its loop, which has ended at a shutdown."""
         if isinstance(self._unacked.get(delivery_tag), Lease):
-            self._settle(delivery_tag, Outcome.ACK)
+            self._settle(delivery_tag, DONE)
 
     def task_rejected(self, delivery_tag: int, reason: str) -> None:
         """Reject a message from any thread, so that the acknowledgement that follows has no effect."""
-        self._settle(delivery_tag, Outcome.REJECT, reason)
+        self._settle(delivery_tag, rejected(reason))
 
     def task_killed(self, delivery_tag: int) -> None:
         """Note that requeueing this task uses an attempt."""
         if isinstance(delivery := self._unacked.get(delivery_tag), Lease):
             delivery.has_failed = True
 
-    def _settle(self, tag: int, outcome: Outcome, reason: str = "") -> None:
+    def _settle(self, tag: int, outcome: Outcome) -> None:
         delivery = self._unacked.pop(tag, None)
         if isinstance(delivery, Lease):
-            delivery.settle(outcome, reason)
-        elif delivery is not None and outcome is Outcome.RELEASE:
+            delivery.finish(outcome)
+        elif delivery is not None and outcome is RELEASED:
             delivery[0].put_back(delivery[1])
 
     def close(self) -> None:

@@ -13,11 +13,12 @@ from functools import partial
 import anyio
 
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, Envelope, legacy_queue, unpack_task
-from trimq.celery.leases import Lease, Leases, Outcome
+from trimq.celery.leases import Lease, Leases
 from trimq.celery.names import GROUP, legacy_topic
 from trimq.celery.session import Session
 from trimq.celery.window import Window
 from trimq.client.model import Queue, Received
+from trimq.client.outcomes import DONE
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
 from trimq.message.names import MAX_TOPIC_BYTES
@@ -53,7 +54,7 @@ async def adopt_legacy_tasks(session: Session, name: str, scanned: dict[Queue, i
                 with anyio.CancelScope(shield=True):
                     if not (found := await leases.pop(old, group, BATCH)):
                         break
-                    done = sum(await map_concurrently(partial(_move, session, leases, name), found, most=64))
+                    done = sum(await map_concurrently(partial(_move, session, name), found, most=64))
                 count, moved = count - done, moved + done
     except Denied:
         await leases.close()
@@ -91,8 +92,8 @@ async def _count(session: Session, name: str, queue: Queue, offset: int, scanned
         offset = batch.next_offset
 
 
-async def _move(session: Session, leases: Leases, name: str, lease: Lease) -> bool:
+async def _move(session: Session, name: str, lease: Lease) -> bool:
     if (envelope := _legacy_task(session, lease.message, name)) is not None:
         await session.enqueue(session.names.queue(name), envelope, first_sent_ms=lease.message.born_ms)
-        leases.settle(lease, Outcome.ACK)
+        lease.finish(DONE)
     return envelope is not None

@@ -16,13 +16,14 @@ from math import inf
 import anyio
 
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, eta_of, legacy_queue, task_id, unpack_task
-from trimq.celery.leases import PASS_S, Lease, Leases, Outcome
+from trimq.celery.leases import PASS_S, PASSED, Lease, Leases, rejected
 from trimq.celery.legacy import adopt_legacy_tasks
 from trimq.celery.notices import warn_once
 from trimq.celery.places import Place, is_unusable, old_place, warn_old_names
 from trimq.celery.session import Session
 from trimq.celery.window import POP_MAX, Window
 from trimq.client.model import Queue
+from trimq.client.outcomes import DONE, RELEASED
 from trimq.client.polling import Pollers, readable_groups
 from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, BadName, Denied, TrimqError
@@ -103,7 +104,7 @@ class TaskQueue:
         self._scope.cancel()
         await self._stopped.wait()
         while self.ready:
-            self.ready.popleft().settle(Outcome.RELEASE)
+            self.ready.popleft().finish(RELEASED)
 
     async def get(self) -> Lease | None:
         """Lease one message, or return None if the queue is empty."""
@@ -136,7 +137,7 @@ class TaskQueue:
             while found := await self._pop_own(partial(leases.pop, place.topic, group, POP_MAX)):
                 for lease in found:
                     if self._decode(lease) and not await self._reroute(lease):
-                        lease.settle(Outcome.ACK)
+                        lease.finish(DONE)
                         count += 1
                 await leases.flush()
         return count
@@ -220,7 +221,7 @@ class TaskQueue:
             others = {lease for lease in found if self._is_for_others(lease)}
             for lease in others:
                 warn_once(f"the topic {lease.topic} also has tasks of another queue or virtual host, which are skipped")
-                lease.settle(Outcome.PASS)
+                lease.finish(PASSED)
             self._passed += len(others)
             ids = {lease.message.id for lease in others}
             if len(others) < len(found) or ids <= passed or len(passed) >= PASSED_MAX:
@@ -250,7 +251,7 @@ class TaskQueue:
         try:
             lease.envelope = unpack_task(lease.message)
         except BadInput as error:
-            lease.settle(Outcome.REJECT, error.message)
+            lease.finish(rejected(error.message))
             return False
         return True
 
@@ -279,7 +280,10 @@ class TaskQueue:
         try:
             await self._store_again(lease, self._destination(lease))
         except TrimqError as error:
-            log.warning("cannot reschedule a task, so this worker keeps it", extra={**lease.described, "error": error})
+            log.warning(
+                "cannot reschedule a task, so this worker keeps it",
+                extra={**lease.described(lease.message), "error": error},
+            )
             return False
         return True
 
@@ -288,7 +292,7 @@ class TaskQueue:
         topic = lease.topic if queue is None else self._session.names.queue(queue)
         flag = lease.message.flag if queue is None else FLAG
         await self._session.enqueue(topic, lease.envelope, first_sent_ms=lease.message.born_ms, flag=flag)
-        lease.settle(Outcome.ACK)
+        lease.finish(DONE)
 
     async def _mark_revoked(self, leases: list[Lease]) -> list[Lease]:
         revocations = self._session.revocations
@@ -299,7 +303,7 @@ class TaskQueue:
         except TrimqError as error:
             if timed and not isinstance(error, Denied):
                 for lease in leases:
-                    lease.settle(Outcome.RELEASE)
+                    lease.finish(RELEASED)
                 raise
         for lease in leases:
             lease.revoked = revocations.covers(lease.envelope, lease.message.born_ms)
@@ -346,7 +350,7 @@ class _Source:
 
     def _deliver(self, lease: Lease) -> None:
         if self._queue._scope.cancel_called:
-            lease.settle(Outcome.RELEASE)
+            lease.finish(RELEASED)
             return
         self._window.occupy(lease)
         self._queue.ready.append(lease)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from math import ceil
 from typing import Protocol
 
@@ -30,6 +30,7 @@ class Window:
         self._limit = READ_AHEAD
         self.used = 0
         self._contenders = 0
+        self._paused_for: set[Occupant] = set()  # membership only
         self._turn = anyio.Lock(fast_acquire=True)
         self._freed: anyio.Event | None = None
 
@@ -52,9 +53,13 @@ class Window:
             lease.on_settled = None
             self.free()
 
-    def paused(self) -> AbstractAsyncContextManager[object]:
-        """Return a block in which nothing more is reserved."""
-        return self._turn
+    def pause(self, suspect: Occupant) -> None:
+        """Reserve nothing more until `resume`."""
+        self._paused_for.add(suspect)
+
+    def resume(self, suspect: Occupant) -> None:
+        self._paused_for.discard(suspect)
+        self.free(0)
 
     @asynccontextmanager
     async def reserve(self) -> AsyncIterator[int]:
@@ -63,7 +68,7 @@ class Window:
         count = 0
         try:
             async with self._turn:
-                while self.used >= self._limit:
+                while self.used >= self._limit or self._paused_for:
                     self._freed = anyio.Event()
                     await self._freed.wait()
                 count = min(ceil((self._limit - self.used) / self._contenders), POP_MAX)

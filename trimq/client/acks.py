@@ -10,12 +10,11 @@ per-message results.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import anyio
-import anyio.abc
 
 from trimq.client.connection import Instance
 from trimq.client.timing import EventLoop, map_concurrently
@@ -26,10 +25,8 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pop import REJECTED_MAX, BatchAckResponse
 
-__all__ = ["ACK_GRACE_S", "AckBatcher", "AckPipeline"]
+__all__ = ["AckBatcher", "AckPipeline"]
 
-ACK_GRACE_S: Final = 3.0
-"""The longest time for which an acknowledgement delays its caller's cancellation."""
 LINGER_S: Final = 0.005
 """The pause between two batches of a busy pipeline. A batch costs the brokers the same, whatever its size."""
 PIPELINED: Final = 2
@@ -136,69 +133,58 @@ class Lease(Protocol):
     topic: str
     """The subscribed topic."""
     handle: Handle
-    done: bool
 
-    async def ack_alone(self, deadline: float) -> bool:
-        """Acknowledge the message in a separate request. Return False if that failed and should be retried."""
+    def confirmed(self) -> None: ...
 
-    def dequeued(self) -> None:
-        """Called when the pipeline has finished with the message, whatever the outcome."""
+    async def ack_alone(self, deadline: float) -> None:
+        """Acknowledge the message in a separate request."""
 
 
 class AckPipeline:
-    """A background sender of acknowledgements to one replica group."""
+    """A background sender of acknowledgements to one replica group. The first of a batch waits for `delay_s`."""
 
-    def __init__(self, batcher: AckBatcher, tasks: anyio.abc.TaskGroup, timeout_s: float) -> None:
-        self._batcher = batcher
-        self._tasks = tasks
+    def __init__(self, batcher: AckBatcher, spawn: Callable[..., object], timeout_s: float, delay_s: float) -> None:
+        self.batcher = batcher
+        self._spawn = spawn
         self._timeout_s = timeout_s
+        self._delay_s = delay_s
         self._queue: list[Lease] = []
         """The unconfirmed acknowledgements. Those at the front are the batch in flight."""
         self._progress: anyio.Event | None = None
         """Set after each batch. None while no task is sending."""
 
-    async def add(self, lease: Lease) -> None:
-        """Queue an acknowledgement, even if cancelled. Blocks while a full batch is unconfirmed."""
+    def add(self, lease: Lease) -> bool:
+        """Queue an acknowledgement, and return whether a full batch is unconfirmed."""
         self._queue.append(lease)
         if self._progress is None:
             self._progress = anyio.Event()
-            self._tasks.start_soon(self._run)
-        while len(self._queue) >= REJECTED_MAX:
+            self._spawn(self._run)
+        return len(self._queue) >= REJECTED_MAX
+
+    async def wait_for_room(self) -> None:
+        while self._progress is not None and len(self._queue) >= REJECTED_MAX:
             await self._progress.wait()
 
     async def _run(self) -> None:
+        assert self._progress is not None
         try:
+            if self._delay_s:
+                await anyio.sleep(self._delay_s)
             while self._queue:
                 await self._send_batch()
+                self._progress.set()
+                self._progress = anyio.Event()
                 if 0 < len(self._queue) < REJECTED_MAX // 2:
-                    await anyio.sleep(LINGER_S)
+                    await anyio.sleep(max(LINGER_S, self._delay_s))
         finally:
-            try:
-                with anyio.move_on_after(ACK_GRACE_S, shield=True):
-                    while self._queue:
-                        await self._send_batch()
-            finally:
-                self._dequeue(len(self._queue))
-                self._progress = None
+            self._progress.set()
+            self._progress = None
 
     async def _send_batch(self) -> None:
         batch, deadline = self._queue[:REJECTED_MAX], anyio.current_time() + self._timeout_s
-        confirmed = await self._batcher.send([(each.topic, each.handle) for each in batch], deadline)
-        for index in confirmed:
-            batch[index].done = True
-        again: list[Lease] = []
-        if rest := [each for each in batch if not each.done]:
-            final = await map_concurrently(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
-            again = [lease for lease, is_final in zip(rest, final, strict=True) if not is_final]
-        self._dequeue(len(batch), again)
-
-    def _dequeue(self, count: int, again: Sequence[Lease] = ()) -> None:
-        """Remove the first `count` acknowledgements, except those to be sent `again`."""
-        kept = set(again)
-        for lease in self._queue[:count]:
-            if lease not in kept:
-                lease.dequeued()
-        self._queue[:count] = again
-        if self._progress is not None:
-            self._progress.set()
-            self._progress = anyio.Event()
+        confirmed = await self.batcher.send([(each.topic, each.handle) for each in batch], deadline)
+        for index in sorted(confirmed):
+            batch[index].confirmed()
+        if rest := [each for index, each in enumerate(batch) if index not in confirmed]:
+            await map_concurrently(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
+        del self._queue[: len(batch)]

@@ -13,20 +13,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import timedelta
+from functools import partial
 from typing import Final, Protocol
 
 import anyio
 
 from trimq.client.connection import Instance
 from trimq.client.encoding import decode_records
-from trimq.client.model import MessageOwner, Queue, Received, Tag
+from trimq.client.model import Queue, Received, Tag
 from trimq.client.options import PushOptions
+from trimq.client.outcomes import Ending, Outcome
 from trimq.client.queue_reader import Reader
-from trimq.client.request_reply import send_reply
+from trimq.client.read_only import ReadOnly
 from trimq.client.timing import EventLoop
 from trimq.errors import BadRequest, ProtocolError
-from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
 from trimq.wire.body.running import (
     ConsumeDirectlyResult,
@@ -40,7 +40,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command, encode
 from trimq.wire.headers.offset import ConsumerStatusHeader, ResetClientHeader
 
-__all__ = ["AdminRequests", "ConsumeRates", "ConsumerStats", "DirectDelivery", "InspectedConsumer"]
+__all__ = ["AdminRequests", "ConsumeRates", "ConsumerStats", "InspectedConsumer"]
 
 SPAN_S: Final = 60.0
 """The window over which rates are computed."""
@@ -62,8 +62,11 @@ class InspectedConsumer(Protocol):
 
     def _running_info(self) -> ConsumerRunningInfo: ...
 
-    def _consume(self, message: Received) -> bool:
-        """Deliver a message ahead of all others. Return False if the consumer is closing."""
+    def _consume(self, message: Received, respond: Callable[[Outcome, float], None]) -> bool:
+        """Deliver a message ahead of all others, and pass on its outcome and its handler's time.
+
+        Return False if the consumer is closing.
+        """
         ...
 
 
@@ -127,61 +130,29 @@ class AdminRequests:
         consumers = self.of(group)
         if not consumers:
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {group}")
-        owner = DirectDelivery(self._instance, addr, command, ordered=consumers[0]._ordered)
         queue = Queue(command.ext.get("topic", ""), command.ext.get("brokerName", ""), 0)
         try:
-            (message,) = decode_records(command.body, queue, Tag(), owner)
+            (message,) = decode_records(command.body, queue, Tag(), ReadOnly())
         except (ProtocolError, BadRequest, ValueError) as error:
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"cannot decode the message: {error}")
-        if not consumers[0]._consume(message):
+        if not consumers[0]._consume(message, partial(self._report_outcome, addr, command, consumers[0]._ordered)):
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"the consumer of group {group} is closing")
         return None
 
-
-class DirectDelivery:
-    """The owner of a message that a broker sent for direct processing. It responds with the handler's outcome."""
-
-    def __init__(self, instance: Instance, addr: str, command: Command, *, ordered: bool) -> None:
-        self._instance = instance
-        self._addr = addr
-        self._command = command
-        self._ordered = ordered
-        self._began = anyio.current_time()
-        self._reported = False
-
-    def entered(self, message: Received) -> None:
-        self._began = anyio.current_time()
-
-    def left(self, message: Received) -> None:
-        """Do nothing. If the handler was cancelled without an outcome, the broker's request times out."""
-
-    async def acknowledge(self, message: Received) -> bool:
-        self._notify("CR_SUCCESS")
-        return True
-
-    async def extend(self, message: Received, by: timedelta) -> None:
-        """Do nothing: the message has no lease."""
-
-    async def suspend(self, message: Received, after: timedelta) -> None:
-        self._notify("CR_LATER", "the handler suspended the message")
-
-    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
-        self._notify("CR_LATER", "the handler failed or requested a retry")
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
-        self._notify("CR_LATER", f"the handler would dead-letter the message: {cause.reason}")
-
-    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
-        await send_reply(self._instance, message, body, tag=tag, own=properties)
-
-    def _notify(self, outcome: str, remark: str | None = None) -> None:
-        link = self._instance.links.open(self._addr)
-        if self._reported or link is None:
-            return
-        self._reported = True
-        spent = round((anyio.current_time() - self._began) * 1000)
-        result = ConsumeDirectlyResult(consumeResult=outcome, order=self._ordered, remark=remark, spentTimeMills=spent)
-        link.channel.send(encode(_respond(self._command, body=result.to_json())))
+    def _report_outcome(self, addr: str, command: Command, ordered: bool, outcome: Outcome, took_s: float) -> None:
+        remarks = {
+            Ending.RETRY: "the handler failed or requested a retry",
+            Ending.RELEASE: "the handler suspended the message",
+            Ending.DEAD: f"the handler would dead-letter the message: {outcome.cause.reason}",
+        }
+        result = ConsumeDirectlyResult(
+            consumeResult="CR_SUCCESS" if outcome.ending is Ending.DONE else "CR_LATER",
+            order=ordered,
+            remark=remarks.get(outcome.ending),
+            spentTimeMills=round(took_s * 1000),
+        )
+        if (link := self._instance.links.open(addr)) is not None:
+            link.channel.send(encode(_respond(command, body=result.to_json())))
 
 
 def _respond(command: Command, code: int = ResponseCode.SUCCESS, remark: str = "", *, body: bytes = b"") -> Command:
@@ -266,28 +237,19 @@ class ConsumerStats:
         self._ordered = options.in_queue_order
         self._rates = ConsumeRates()
         self._now = EventLoop().now
-        self._entered_at: dict[tuple[MessageOwner, int], float] = {}
         self._last_consumed: dict[Queue, int] = {}
 
     def pulled(self, reader: Reader, count: int) -> None:
         """Record a pull that returned `count` messages."""
         self._rates.pulled(reader.queue.topic, count, reader.last_pull_s, anyio.current_time())
 
-    def entered(self, message: Received, now: float) -> None:
-        self._entered_at[message._home, message.offset] = now
-
-    def left(self, message: Received) -> None:
-        self._entered_at.pop((message._home, message.offset), None)
-
-    def handled(self, message: Received, *, ok: bool) -> None:
-        """Record a handler's outcome, once per delivery. Messages that never entered a block are ignored."""
-        began = self._entered_at.pop((message._home, message.offset), None)
-        if began is not None:
-            now = self._now()
-            self._rates.handled(message.topic, now - began, now, ok=ok)
-            self._last_consumed[message.queue] = self._instance.clock.wall_ms()
-            if self._instance.tracer is not None:
-                self._instance.tracer.consumed(message, self._group, now - began, ok=ok)
+    def handled(self, message: Received, began: float, *, ok: bool) -> None:
+        """Record the outcome of a handler that started at this time."""
+        now = self._now()
+        self._rates.handled(message.topic, now - began, now, ok=ok)
+        self._last_consumed[message.queue] = self._instance.clock.wall_ms()
+        if self._instance.tracer is not None:
+            self._instance.tracer.consumed(message, self._group, now - began, ok=ok)
 
     def info(self, subscriptions: list[SubscriptionData], since_ms: int) -> ConsumerRunningInfo:
         """Return the report that `mqadmin consumerStatus` shows."""

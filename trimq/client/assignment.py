@@ -21,7 +21,6 @@ import anyio.abc
 import anyio.to_thread
 
 from trimq.client.connection import Instance
-from trimq.client.delivery import HandlerQueue
 from trimq.client.holds import Holds, Taken
 from trimq.client.model import Filter, Queue, Rebalance, Start, Tag
 from trimq.client.offset_store import PARALLEL, LocalOffsets
@@ -29,6 +28,7 @@ from trimq.client.options import PushOptions
 from trimq.client.queue_history import QueueHistory
 from trimq.client.queue_locks import LOCK_RENEW_S, QueueLocks
 from trimq.client.queue_reader import Reader
+from trimq.client.queue_source import QueueSource
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
@@ -77,7 +77,7 @@ class Assignment:
         instance: Instance,
         options: PushOptions,
         readers: dict[Queue, Reader],
-        sink: HandlerQueue,
+        sink: QueueSource,
         holds: Holds,
         tasks: anyio.abc.TaskGroup,
         changed: Callable[[Rebalance], None],
@@ -327,9 +327,9 @@ class Assignment:
             reader = self.readers.get(queue)
             if reader is None or reader in self._draining:
                 continue
-            if self._broadcast or self._holds.is_held(queue) or reader.lease.unstored:
+            if self._broadcast or self._holds.is_held(queue) or self._sink.is_storing(reader.lease):
                 self._sink.retire(reader)
-                if self._sink.is_busy(queue) or reader.lease.unstored:
+                if self._sink.is_busy(queue) or self._sink.is_storing(reader.lease):
                     self._draining.add(reader)
                     self._tasks.start_soon(self._drain, reader)
                     self._holds.flush_soon()  # a member without holds starts at the committed offset now
@@ -478,7 +478,7 @@ class Assignment:
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader
             if self._broadcast and reader.uid and queue.topic in self.topics:
                 self._left_at[queue] = Taken(consumed[queue], reader.lease.progress()), reader.uid, reader.epoch
-            if self._needs_locks and not self._sink.is_settled(reader.lease):
+            if self._needs_locks and self._sink.has_blocks(queue):
                 log.warning(
                     "handler has not finished, its queue stays locked until the lock expires",
                     extra={"queue": str(queue)},

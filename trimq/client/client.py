@@ -14,11 +14,13 @@ import os
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from contextvars import ContextVar
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, Unpack
+
+from anyio.lowlevel import RunVar
 
 from trimq.client.connection import Instance, open_instance
 from trimq.client.lite_consumer import LiteConsumer, open_lite_consumer
@@ -31,6 +33,7 @@ from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
 from trimq.client.push_consumer import PushConsumer, open_push_consumer
 from trimq.client.request_reply import PendingReplies, Reply
 from trimq.client.routes import split_addresses
+from trimq.client.runner import Isolation
 from trimq.client.table import Table, open_table
 from trimq.client.timing import interrupt_in
 from trimq.client.tracing import TRACE_GROUP, Tracer, run_tracer
@@ -200,6 +203,7 @@ async def open_client(
     trace: bool | str = False,
     credentials: Credentials | None = None,
     tls: ssl.SSLContext | None = None,
+    isolation: Callable[[], Isolation] = Isolation,
 ) -> AsyncIterator[Client]:
     """Like `connect`, but with the network, clock and randomness passed in. For simulations and tests."""
     page = namesrv.strip() if isinstance(namesrv, str) and is_page(namesrv) else ""
@@ -229,6 +233,7 @@ async def open_client(
             _traced(instance, trace),
             open_producer(instance, ProducerOptions()) as sender,
         ):
+            instance.isolation = isolation()
             try:
                 yield Client(instance, sender)
             finally:
@@ -306,8 +311,19 @@ def connect(
         trace=trace,
         credentials=credentials,
         tls=tls_of(tls, os.environ),
+        isolation=_isolation_of_event_loop,
     )
     return AsyncBlock(opening, "trimq.connect", "mq")
+
+
+_isolation: RunVar[Isolation] = RunVar("isolation")
+
+
+def _isolation_of_event_loop() -> Isolation:
+    """All blocking clients and Celery run on the runtime's event loop, so it stands for their process."""
+    if _isolation.get(None) is None:
+        _isolation.set(Isolation())
+    return _isolation.get()
 
 
 def default_namesrv() -> str:

@@ -32,6 +32,7 @@ import anyio.abc
 from trimq.client.filter_conflicts import ConflictReport, FilterConflicts
 from trimq.client.model import Queue
 from trimq.client.routes import GroupView, NameServers, Routes, split_addresses
+from trimq.client.runner import Isolation
 from trimq.client.timing import Backoff, EventLoop, deadline_for, open_background
 from trimq.client.tracing import Tracer
 from trimq.env import Clock, Network
@@ -235,6 +236,8 @@ class Instance:
         self.rng = rng
         self.tasks = tasks
         self.loop = EventLoop()
+        self.isolation = Isolation()
+        """Decides which of the consumers' messages run alone. The clients of one process share it."""
         self.default_timeout = default_timeout
         self.tracer: Tracer | None = None
         """The tracer for sends and deliveries, if any. It is set before any producer or consumer is opened."""

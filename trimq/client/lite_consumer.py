@@ -10,7 +10,7 @@ the same one of two concurrent takeovers, in whichever order they got them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import partial
@@ -98,6 +98,7 @@ class LiteConsumer(PopConsumer):
         super().__init__(instance, options, tasks)
         (self._parent,) = options.topics
         self._client_id = f"{instance.client_id}#{instance.rng.getrandbits(32):08x}"
+        self._has_keys = True
         self._initial = initial
         self._names: set[str] = set()
         self._api = _LitePopApi(instance, options.group, self._client_id, self._drop_taken_over)
@@ -139,7 +140,7 @@ class LiteConsumer(PopConsumer):
         await self._change("PARTIAL_REMOVE", sorted(self._names.intersection(lite_topics)), None)
 
     async def _change(self, action: LiteAction, names: list[str], option: OffsetOption | None) -> None:
-        if self._stopped:
+        if self._engine.is_stopped:
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             if action == "PARTIAL_ADD":
@@ -181,7 +182,7 @@ class LiteConsumer(PopConsumer):
                 missed.pop(name, None)
         if action == "PARTIAL_REMOVE":
             self._names.difference_update(names)
-            if not {message.lite_topic for message in self._offered.ready}.isdisjoint(names):
+            if not {message.lite_topic for message in self._engine.runner.waiting.values()}.isdisjoint(names):
                 self._refetch(self._parent)
             if down:
                 self._warn_down("unsubscribed, but a replica group is down and does not rewind the lite topics", down)
@@ -278,8 +279,8 @@ class LiteConsumer(PopConsumer):
         if response.code != ResponseCode.SUCCESS:
             raise refusal(response, group)
 
-    def _admit(self, message: Received, lease: PopLease) -> bool:
-        return not self._outstanding.hold_back(message, message.lite_topic) and super()._admit(message, lease)
+    def _key_lane(self, lease: PopLease, message: Received) -> Hashable:
+        return lease.group, message.lite_topic
 
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)

@@ -12,11 +12,11 @@ from __future__ import annotations
 import random
 import sys
 from codecs import BOM_UTF8
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum
-from functools import partial, wraps
+from functools import wraps
 from operator import attrgetter
 from types import TracebackType
 from typing import (
@@ -29,13 +29,13 @@ from typing import (
     TypeVar,
     Unpack,
     overload,
-    runtime_checkable,
 )
 
 from trimq.client.bodies import CONTENT_TYPE, decoder, encode, explain
 from trimq.client.callbacks import report_failure, report_recovery
+from trimq.client.outcomes import DONE, Ending, Outcome
 from trimq.client.telemetry import API, Operation, begin_processing
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest
 from trimq.logs import library_log
 from trimq.message.ids import IdSource, host_text, new_message_id, set_default_source
 from trimq.message.names import RESULTS_SUFFIX, dlq_topic
@@ -433,35 +433,40 @@ def raise_if_outcome(result: object) -> object:
     return result
 
 
+def outcome_of(error: Exception) -> Outcome:
+    """Return what a handler asks for by raising this."""
+    cause = Failure.of(error)
+    if isinstance(error, DeadLetter):
+        return Outcome(Ending.DEAD, cause)
+    if isinstance(error, Suspend):
+        return Outcome(Ending.RELEASE, cause, error.after.total_seconds())
+    return _retry(cause, error.after if isinstance(error, Retry) else None)
+
+
+def _retry(cause: Failure, after: timedelta | None) -> Outcome:
+    if after is None:
+        return Outcome(Ending.RETRY, cause)
+    return Outcome(Ending.RETRY, cause, _pause(after).total_seconds(), has_own_delay=True)
+
+
 class MessageOwner(Protocol):
-    """The consumer that delivered a message, and that acts on its outcome."""
+    """The delivery of a message, which acts on its outcome. See `trimq.client.attempt.Attempt`."""
 
-    def entered(self, message: Received) -> None: ...
+    @property
+    def consumer_group(self) -> str: ...
 
-    def left(self, message: Received) -> None: ...
+    @property
+    def is_returned(self) -> bool: ...
 
-    async def acknowledge(self, message: Received) -> bool: ...
+    def entered(self) -> None: ...
+
+    async def settle(self, message: Received, outcome: Outcome) -> bool: ...
+
+    async def leave(self, message: Received, outcome: Outcome | None, *, is_stated: bool) -> None: ...
 
     async def extend(self, message: Received, by: timedelta) -> None: ...
 
-    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None: ...
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None: ...
-
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None: ...
-
-    async def suspend(self, message: Received, after: timedelta) -> None: ...
-
-
-@runtime_checkable
-class LeaseOwner(Protocol):
-    """An owner whose message comes back by itself, so that a failure to report its outcome need not be raised."""
-
-    async def keep_reporting(
-        self, message: Received, error: TrimqError, report: Callable[[], Awaitable[object]]
-    ) -> None:
-        """Handle such a failure at the end of the message's block. `report` sends the outcome again."""
-        ...
 
 
 @quick_init
@@ -508,10 +513,6 @@ class Received(Message):
     _home: MessageOwner = field(repr=False, compare=False)
     _operation: Operation | None = field(default=None, init=False, repr=False, compare=False)
     """The telemetry context and span, while the message's block runs."""
-    _returned: bool = field(default=False, init=False, repr=False, compare=False)
-    """True once the message was retried, released or dead-lettered, so that leaving its block does not ack it."""
-    _unconfirmed: Callable[[], Awaitable[None]] | None = field(default=None, init=False, repr=False, compare=False)
-    """A popped message's outcome whose request has failed. Its block then ends by repeating it, instead of an ack."""
 
     @property
     def born_at(self) -> datetime:
@@ -540,17 +541,13 @@ class Received(Message):
         Raises:
             TrimqError: if the outcome is unknown.
         """
-        if self._returned:
-            return False
-        if self._unconfirmed is not None:
-            object.__setattr__(self, "_unconfirmed", None)
-        if self.attempt > 1:
+        if self.attempt > 1 and not self._home.is_returned:
             self._report_recovery()
-        return await self._home.acknowledge(self)
+        return await self._home.settle(self, DONE)
 
     def _report_recovery(self) -> None:
         """Report that the application has this message again, unless a worker only stores it as a job's result."""
-        group = getattr(self._home, "consumer_group", "")
+        group = self._home.consumer_group
         if not (group.endswith(RESULTS_SUFFIX) and self.queue.topic == dlq_topic(group.removesuffix(RESULTS_SUFFIX))):
             report_recovery(self.id)
 
@@ -573,7 +570,7 @@ class Received(Message):
         Raises:
             TrimqError: if the broker did not accept the request.
         """
-        await self._fail(Failure(), None if after is None else _pause(after))
+        await self._home.settle(self, _retry(Failure(), after))
 
     async def release(self, after: timedelta = timedelta(0)) -> None:
         """Return the message unprocessed. It is redelivered after the delay `after`, without using an attempt.
@@ -583,37 +580,14 @@ class Received(Message):
         Raises:
             TrimqError: if the request fails.
         """
-        await self._return(partial(self._home.suspend, self, _pause(after)))
+        await self._home.settle(self, Outcome(Ending.RELEASE, delay_s=_pause(after).total_seconds()))
 
     async def dead_letter(self, reason: str = "") -> None:
         """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`.
 
         This also works after `ack`, for a message that must not run twice.
         """
-        await self._return(partial(self._home.dead_letter, self, Failure(reason)))
-
-    async def _fail(self, cause: Failure, after: timedelta | None = None) -> None:
-        await self._return(partial(self._home.send_back, self, after, cause))
-
-    def _mark_returned(self) -> bool:
-        """Claim the delivery's outcome for a failure or a release. Return False if an earlier one stands."""
-        is_first = not self._returned
-        object.__setattr__(self, "_returned", True)
-        return is_first
-
-    async def _return(self, report: Callable[[], Awaitable[None]]) -> None:
-        """Report an outcome other than success, if it is the first. After an error, the caller may try again."""
-        if not self._mark_returned():
-            return
-        try:
-            await report()
-        except BaseException as error:
-            is_popped = isinstance(self._home, LeaseOwner)
-            if is_popped:
-                object.__setattr__(self, "_unconfirmed", report)
-            if is_popped or isinstance(error, Exception):  # a push consumer's outcome survives a cancellation
-                object.__setattr__(self, "_returned", False)
-            raise
+        await self._home.settle(self, Outcome(Ending.DEAD, Failure(reason)))
 
     @property
     def wants_reply(self) -> bool:
@@ -635,10 +609,10 @@ class Received(Message):
     def _begin_operation(self) -> Operation | None:
         if API not in sys.modules:
             return None
-        return begin_processing(self, self.all_properties, getattr(self._home, "consumer_group", ""), self.queue.id)
+        return begin_processing(self, self.all_properties, self._home.consumer_group, self.queue.id)
 
     async def __aenter__(self) -> Self:
-        self._home.entered(self)
+        self._home.entered()
         if API in sys.modules:
             object.__setattr__(self, "_operation", self._begin_operation())
         return self
@@ -646,48 +620,30 @@ class Received(Message):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        owner = self._home
+        outcome, is_stated = None, False  # as if it is cancelled, or the process is exiting
+        if error is None:
+            outcome = DONE
+            if self.attempt > 1 and not self._home.is_returned:
+                self._report_recovery()
+        elif isinstance(error, Exception):
+            outcome, is_stated = outcome_of(error), isinstance(error, _OUTCOMES)
+            if not is_stated:
+                self._report_failure(error)
         try:
-            if error is None:
-                if self._returned:
-                    return False
-                if self.attempt > 1:
-                    self._report_recovery()
-            elif not isinstance(error, Exception):
-                return False  # cancelled, or the process is exiting
-            elif not isinstance(error, DeadLetter | Suspend | Retry):
-                report_failure(error, self.id)
-                log.warning(
-                    "handler failed, the message will be retried or dead-lettered",
-                    extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
-                    exc_info=error,
-                )
-            if (error is not None or self._unconfirmed is not None) and not self._mark_returned():
-                return True
-            try:
-                await self._settle(error)
-            except TrimqError as failure:
-                if not isinstance(owner, LeaseOwner):
-                    raise
-                await owner.keep_reporting(self, failure, partial(self._settle, error))
-            return error is not None
+            await self._home.leave(self, outcome, is_stated=is_stated)
         finally:
             if self._operation is not None:
                 self._operation.end(None if isinstance(error, Suspend) else error)
                 object.__setattr__(self, "_operation", None)
-            owner.left(self)
+        return error is not None and outcome is not None
 
-    def _settle(self, error: Exception | None) -> Awaitable[object]:
-        """Report the outcome of a block that ended with this exception, or normally."""
-        if self._unconfirmed is not None and not isinstance(error, DeadLetter | Suspend | Retry):
-            return self._unconfirmed()
-        if error is None:
-            return self._home.acknowledge(self)
-        if isinstance(error, DeadLetter):
-            return self._home.dead_letter(self, Failure.of(error))
-        if isinstance(error, Suspend):
-            return self._home.suspend(self, error.after)
-        return self._home.send_back(self, error.after if isinstance(error, Retry) else None, Failure.of(error))
+    def _report_failure(self, error: Exception) -> None:
+        report_failure(error, self.id)
+        log.warning(
+            "handler failed, the message will be retried or dead-lettered",
+            extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
+            exc_info=error,
+        )
 
 
 @dataclass(frozen=True, slots=True)

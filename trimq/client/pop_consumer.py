@@ -7,7 +7,7 @@ cancels its long polls, so that other members get the messages. `pop_lease.py` t
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -18,30 +18,28 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
-from trimq.client.acks import AckPipeline
 from trimq.client.admin_requests import AdminRequests
 from trimq.client.connection import Instance
 from trimq.client.encoding import decode_record, tags_of
+from trimq.client.engine import CLOSE_GRACE_S, Engine
 from trimq.client.filter_conflicts import require_no_conflict
-from trimq.client.handlers import InProcess, ReadyQueue, check_concurrency, run_handlers
+from trimq.client.handlers import check_concurrency, run_handlers
 from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import PopOptions
 from trimq.client.polling import Pollers
 from trimq.client.pop_api import PopApi
-from trimq.client.pop_lease import Outstanding, PopLease, owner_of
+from trimq.client.pop_lease import PopLease, PopLeases, ReceivedBatch, owner_of
 from trimq.client.push_consumer import describe
 from trimq.client.requests import BrokerApi
-from trimq.client.retries import own_limit
+from trimq.client.runner import RUNNING
 from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import open_background
-from trimq.client.unawaited import as_handler
 from trimq.client.unreached import Unreached
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL
-from trimq.message.retry import RetryPolicy
 from trimq.wire.body.heartbeat import ConsumerData
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.headers.pop import COUNT_MAX
@@ -96,8 +94,8 @@ class PopConsumer:
         self._broker = BrokerApi(instance)
         self._api = PopApi(instance, options.group)
         self._tasks = tasks
-        self._offered = ReadyQueue(self._on_rest)
-        self._outstanding = Outstanding(instance, self._api, options, self._offered, tasks)
+        self._engine: Engine[PopLease] = Engine(instance, options, tasks.start_soon, self._on_rest)
+        self._leases = PopLeases(self._engine, self._api, options)
         self._pollers = Pollers(instance, tasks, partial(_Source, self))
         self._topics = dict(options.topics)
         self._matched: dict[str, int] = {}
@@ -106,17 +104,17 @@ class PopConsumer:
         """The number of messages that pending `receive` calls want in addition to their first."""
         self._backlogs: set[tuple[str, str]] = set()  # membership only
         """The (topic, replica group) pairs whose last response reported enough backlog for a large pop."""
-        self._prefetching: InProcess[tuple[str, str], None] = InProcess()
+        self._prefetching: set[tuple[str, str]] = set()  # membership only
         """The (topic, replica group) pairs with a prefetch in flight."""
-        self._by_key = options.ordered == "key"
+        self._by_key = self._has_keys = options.ordered == "key"
         self._in_queue_order: set[str] = set()  # membership only
         """The replica groups that cannot order by key."""
         self._releasing_stale = self._resting = False
         self._has_missed = False
         """Whether a message has been released unseen since the last blocking poll."""
-        self._attempts_max = own_limit(options)
-        self._loop = self._outstanding.loop
-        self._stopped = self._has_left = False
+        self._loop = instance.loop
+        self._refetches = 0
+        self._has_left = False
         self._since_ms = instance.clock.wall_ms()
         self._described = describe(options, options.topics, self._since_ms)
 
@@ -128,65 +126,35 @@ class PopConsumer:
     async def __anext__(self) -> Received:
         """Return the next message. Iteration ends when the consumer stops."""
         await self._loop.checkpoint()
-        outstanding = self._outstanding
         while True:
-            message = await self._offered.take()
-            lease = owner_of(message)
-            if not self._admit(message, lease):
-                continue
-            if (
-                (lease.is_suspect or outstanding.alone)
-                and outstanding.runs
-                and not await outstanding.wait_for_turn(message)
-            ):
-                continue
-            if not outstanding.must_report_first(lease) or await self._reported([message]):
+            message = await self._engine.take()
+            if not self._leases.is_short or await self._reported([message]):
                 return message
 
     async def _reported(self, messages: list[Received]) -> list[Received]:
         """Report the starts that cannot wait, and return the messages that may be delivered."""
-        outstanding, leases = self._outstanding, [owner_of(message) for message in messages]
-        if due := [lease for lease in leases if outstanding.must_report_first(lease)]:
-            try:
-                for message in messages:
-                    if owner_of(message).is_suspect:
-                        await outstanding.note_last_attempt(message)
-                await outstanding.report_starts(due)
-                await anyio.lowlevel.checkpoint_if_cancelled()
-            except anyio.get_cancelled_exc_class():
-                outstanding.put_back(messages)
-                raise
-        deliverable = []
-        for message, lease in zip(messages, leases, strict=True):
-            if lease.is_open and not (lease.is_suspect and lease.awaits_start):
-                deliverable.append(message)
-            else:
-                outstanding.unreported.pop(lease, None)
-                self._tasks.start_soon(lease.release, message)
-        return deliverable
-
-    def _admit(self, message: Received, lease: PopLease) -> bool:
-        """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
-        if (
-            self._by_key
-            and lease.batch is None
-            and self._outstanding.hold_back(message, (lease.queue, message.order_key or message.lite_topic))
-        ):
-            return False
-        if not self._outstanding.is_current(lease):
-            self._outstanding.suspects.ended(lease)
-            return False
-        # A dead letter carries the attempts of its own group, and no handler of this one has seen it yet.
-        if message.attempt > self._attempts_max and not lease.is_first_from_dead_letters:
-            lease.entered(message)
-            self._tasks.start_soon(lease.dead_letter_unseen, message)
-            return False
-        if lease.awaits_start:
-            self._outstanding.unreported[lease] = None
-        return True
+        if not self._leases.is_short or self._leases.extenders:
+            return messages
+        leases = [owner_of(message) for message in messages]
+        if not any(lease.awaits_start for lease in leases):
+            return messages
+        try:
+            await self._leases.report_starts(leases)
+            await anyio.lowlevel.checkpoint_if_cancelled()
+        except anyio.get_cancelled_exc_class():
+            for lease in reversed(leases):
+                if lease.state is RUNNING:
+                    self._engine.runner.put_back(lease)
+            if self._engine.is_stopped and not self._engine.has_left:
+                self._leases.withdraw()
+            raise
+        for lease in leases:
+            if not lease.is_open:
+                self._engine.end(lease)
+        return [message for message in messages if owner_of(message).is_open]
 
     async def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S) -> list[Received]:
-        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds.
+        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds or the consumer stops.
 
         One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
         per queue at a time.
@@ -198,18 +166,13 @@ class PopConsumer:
         extra = 0 if self._options.in_queue_order or max < 1 else max - 1
         self._extra += extra
         try:
-            with anyio.move_on_after(wait):
+            with anyio.move_on_after(wait), suppress(StopAsyncIteration):
                 found.append(await anext(self))
         finally:
             self._extra -= extra
-        ready, more = self._offered.ready, list[Received]()
-        while ready and len(found) + len(more) < max:
-            message = ready.popleft()
-            if self._admit(message, owner_of(message)):
-                more.append(message)
-        if more:
+        if more := self._engine.take_ready(max - len(found)):
             found = await self._reported(found + more)
-            self._outstanding.received(found)
+            ReceivedBatch(found)
         return found
 
     async def run(
@@ -229,39 +192,20 @@ class PopConsumer:
         Except in queue order, the next handler starts while the previous acknowledgement is being committed.
         `run` returns only when all acknowledgements are committed or have failed. A failure is logged, never raised.
         """
-        check_concurrency(concurrency)
-        call, pipelines = as_handler(handler, concurrency), dict[str, AckPipeline]()
-
-        async def handle(message: Received) -> None:
-            try:
-                await call(message)
-            except anyio.get_cancelled_exc_class():
-                self._outstanding.interrupted(message)
-                raise
-            lease = owner_of(message)
-            if lease.batch is None and not lease.is_suspect:
-                if lease.group not in pipelines:
-                    batcher = self._outstanding.acks(lease.group)
-                    pipelines[lease.group] = AckPipeline(batcher, acks, self._instance.default_timeout)
-                lease.pipeline = pipelines[lease.group]
 
         async def keep_invisible() -> None:
             with extending:
-                await self._outstanding.keep_invisible()
+                await self._leases.keep_invisible()
 
-        extending, limit_s = anyio.CancelScope(shield=True), self._options.process_s or inf  # it outlasts any thread
+        check_concurrency(concurrency)
+        engine, limit_s = self._engine, self._options.process_s or inf
+        extending = anyio.CancelScope(shield=True)  # it outlasts any thread
         async with anyio.create_task_group() as work:
             if extend:
                 work.start_soon(keep_invisible)
             try:
-                async with anyio.create_task_group() as acks:
-                    self._outstanding.runs.append(acks)
-                    try:
-                        await run_handlers(
-                            self, handle, concurrency=concurrency, timeout=limit_s, task_status=task_status
-                        )
-                    finally:
-                        self._outstanding.runs.remove(acks)
+                await run_handlers(self, handler, concurrency=concurrency, timeout=limit_s, task_status=task_status)
+                await engine.until(lambda: engine.has_left or not engine.runner.is_settling())
             finally:
                 extending.cancel()
 
@@ -270,7 +214,7 @@ class PopConsumer:
 
         `run` does this automatically. If you iterate over the consumer yourself, run this as a background task.
         """
-        await self._outstanding.keep_invisible()
+        await self._leases.keep_invisible()
 
     # Called by the instance
 
@@ -287,15 +231,15 @@ class PopConsumer:
                 "clockMs": str(self._instance.clock.wall_ms()),
             },
             subscriptions=list(self._described.subscriptionDataSet),
-            queues=self._outstanding.queues(),
+            queues=self._leases.queues(),
         )
 
     def _ids_changed(self) -> None:
         """Do nothing: pop consumers have no queue assignment to rebalance."""
 
     def _refetch(self, topic: str) -> None:
-        self._outstanding.withdraw()
-        self._tasks.start_soon(self._outstanding.release_unseen)
+        self._refetches += 1
+        self._leases.withdraw()
 
     # Polling
 
@@ -315,19 +259,19 @@ class PopConsumer:
             self._pollers.follow(topic)
 
     async def _take_matches(self, matches: Mapping[str, Match]) -> None:
-        if self._stopped:
+        if self._engine.is_stopped:
             return
         routes = self._instance.routes
         for topic in sorted(self._matched.keys() - matches.keys()):
             del self._matched[topic], self._topics[topic]
             routes.unwant(topic)
             for group in self._pollers.unfollow(topic):
-                self._outstanding.passed_over.pop((topic, group), None)
+                self._leases.passed_over.pop((topic, group), None)
                 self._backlogs.discard((topic, group))
         for topic, (wanted, since_ms) in matches.items():
             if topic not in self._topics:
                 await self._broker.find_topic(self.group, topic, wanted, create=False)
-                if not self._stopped:
+                if not self._engine.is_stopped:
                     self._topics[topic], self._matched[topic] = wanted, since_ms
                     routes.want(topic)
         await self._join()
@@ -357,15 +301,15 @@ class PopConsumer:
 
     async def _wait_for_turn(self, place: tuple[str, str]) -> None:
         """Wait for demand that the topic which was passed over first has not met within its head start."""
-        passed_over = self._outstanding.passed_over
+        passed_over = self._leases.passed_over
         while True:
-            await self._offered.demand.wait()
+            await self._engine.demand.wait()
             if not passed_over:
                 return
             first = next(iter(passed_over))
             await anyio.sleep(0 if place == first else HEAD_START_S)  # the other pollers must still see who is first
             passed_over.pop(first, None)  # it has had its turn, even if its poller is busy or gone
-            if self._offered.demand.is_set():
+            if self._engine.demand.is_set():
                 passed_over.pop(place, None)
                 return
 
@@ -375,15 +319,15 @@ class PopConsumer:
         A prefetch does not use long polling, since handlers may be slow by the time that messages arrive. It therefore
         returns quickly, and is shielded from cancellation so that a closing consumer can release its messages.
         """
-        place, options, offered, prefetch = (topic, group), self._options, self._offered, self._outstanding.prefetch
-        count, ahead = offered.waiting + self._extra, 0
+        place, options, engine, prefetch = (topic, group), self._options, self._engine, self._leases.prefetch
+        count, ahead = engine.takers + self._extra, 0
         if options.in_queue_order:
             count = min(count, COUNT_MAX)
         elif place in self._backlogs:
             ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
-        withdrawn_at = self._outstanding.withdrawn_at
+        refetches = self._refetches
         if ahead:
-            self._prefetching.enter(place, None)
+            self._prefetching.add(place)
         try:
             with anyio.CancelScope(shield=ahead > 0):
                 found, more = await self._api.pop(
@@ -408,20 +352,20 @@ class PopConsumer:
                 self._backlogs.add(place)
             else:
                 self._backlogs.discard(place)
-            offered.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
+            engine.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
             self._arrived(group, topic, wanted, found, prefetched=ahead > 0)
-            if ahead and self._outstanding.withdrawn_at != withdrawn_at and not self._stopped:
-                self._refetch(topic)  # the notice has overtaken this response
+            if ahead and self._refetches != refetches:
+                self._leases.withdraw()  # the notice has overtaken this response
         finally:
-            self._prefetching.leave(place)
+            if ahead:
+                self._prefetching.discard(place)
+                engine.notify()
 
     async def _release_stale(self) -> None:
         """Release the messages that no handler takes in time. Return when none is left waiting."""
-        while any(owner_of(message).stale_at < inf for message in self._offered.ready) or self._prefetching.held:
-            await anyio.sleep(self._outstanding.prefetch.stale_s / 2)
-            now = self._loop.now()
-            self._has_missed |= any(owner_of(message).stale_at <= now for message in self._offered.ready)
-            await self._outstanding.release_unseen()
+        while any(lease.stale_at < inf for lease in self._engine.runner.waiting) or self._prefetching:
+            await anyio.sleep(self._leases.prefetch.stale_s / 2)
+            self._has_missed |= self._leases.release_stale()
         self._releasing_stale = False
 
     def _poll_wait(self, timeout: float) -> float:
@@ -430,14 +374,14 @@ class PopConsumer:
         return max(timeout, ROUND_TRIP_S)
 
     def _on_rest(self) -> None:
-        if self._api.held and not self._resting and not self._stopped:
+        if self._api.held and not self._resting and not self._engine.is_stopped:
             self._resting = True
             self._tasks.start_soon(self._cancel_at_rest)
 
     async def _cancel_at_rest(self) -> None:
         await anyio.sleep(REST_S)
         self._resting = False
-        if not self._offered.demand.is_set():
+        if not self._engine.demand.is_set():
             with anyio.move_on_after(CANCEL_S):
                 await self._api.cancel_held()
 
@@ -446,46 +390,47 @@ class PopConsumer:
         return f"{self._instance.rng.getrandbits(64):016x}" if self._options.ordered else ""
 
     def _arrived(self, group: str, topic: str, wanted: Filter, found: list[Popped], *, prefetched: bool) -> None:
-        batches: dict[tuple[int, int], list[Received]] = {}
+        arrivals: dict[PopLease, Received] = {}
         queues: dict[tuple[int, int], Queue] = {}
-        ready: list[Received] = []
-        route, outstanding = self._instance.routes.known(topic), self._outstanding
+        route, leases = self._instance.routes.known(topic), self._leases
         tags, ordered, now = tags_of(wanted), self._options.in_queue_order, self._loop.now()
         if self._by_key and (ordered := any(popped.handle.ordered for popped in found[:1])):
             self._warn_of_queue_order(group)
         # Other brokers copy a released message, so only a prefetch is worth releasing early there.
         goes_stale = prefetched or any(popped.awaits_start for popped in found[:1])
-        stale_at = now + outstanding.prefetch.stale_s if goes_stale else inf
+        stale_at = now + leases.prefetch.stale_s if goes_stale else inf
+        batches: set[Hashable] = set()  # membership only
         for popped in found:
             place = (popped.handle.retry, popped.handle.queue)
             if (queue := queues.get(place)) is None:
                 logical = route is not None and bool(route.owners) and popped.handle.retry == NORMAL
                 queue = queues[place] = Queue(topic, LOGICAL_GROUP if logical else group, popped.handle.queue)
-            lease = PopLease(outstanding, group, topic, popped, now, stale_at)
+            lease = PopLease(leases, group, topic, popped, now, stale_at)
             message = decode_record(popped.record, queue, tags, lease)
             if message is None:
                 self._tasks.start_soon(lease.drop)  # the tag's hash matched, but the tag does not
                 continue
             if popped.count or message.topic != topic:
                 message = replace(message, attempt=message.attempt + popped.count, topic=topic)
-            if not ordered and popped.is_suspect:
-                outstanding.offer(message)
-            elif not ordered:
-                ready.append(message)
-            elif place in batches:
-                lease.stale_at = inf
-                batches[place].append(message)
-            else:
-                batches[place] = [message]
-        if ready:
-            self._offered.offer(ready)
-        for batch in batches.values():
-            outstanding.offer_batch(batch)
-        if self._stopped:
-            outstanding.withdraw()
+            if ordered:
+                lease.lane = group, lease.stored_in, popped.handle.queue
+                lease.is_successor = lease.lane in batches
+                batches.add(lease.lane)
+            elif self._has_keys:
+                lease.lane = self._key_lane(lease, message)
+            arrivals[lease] = message
+        if ordered or self._has_keys:
+            leases.add_ordered(arrivals)
+        else:
+            leases.runner.add(arrivals)
+        if self._engine.is_stopped:
+            leases.withdraw()
         elif goes_stale and not self._releasing_stale:
             self._releasing_stale = True
             self._tasks.start_soon(self._release_stale)
+
+    def _key_lane(self, lease: PopLease, message: Received) -> Hashable:
+        return lease.group, lease.stored_in, lease.handle.queue, message.order_key or message.lite_topic
 
     def _warn_of_queue_order(self, group: str) -> None:
         if group not in self._in_queue_order:
@@ -499,24 +444,18 @@ class PopConsumer:
 
     def stop(self) -> None:
         """Stop fetching messages, which ends `run` and all iteration."""
-        self._stopped = True
-        self._offered.close()
-        self._outstanding.withdraw()
+        self._engine.stop()
+        self._leases.withdraw()
         self._pollers.stop()
-
-    async def _retry_policy(self, message: Received) -> RetryPolicy:
-        """Return the policy that decides about a failed message. Raises `TrimqError` if it is unknown."""
-        replica_group = owner_of(message).group
-        return await self._outstanding.retries.policy(message, replica_group=replica_group, must_be_current=True)
 
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages. Only once."""
         if self._has_left:
             return
         self._has_left = True
-        await self._outstanding.in_process.wait_finished()
-        await self._prefetching.wait_finished()
-        await self._outstanding.close()
+        with anyio.move_on_after(CLOSE_GRACE_S, shield=True):
+            await self._engine.until(lambda: not self._prefetching and not self._engine.runner.blocks)
+        await self._leases.close()
         with anyio.move_on_after(CANCEL_S, shield=True):
             await self._api.cancel_held()
 
@@ -567,9 +506,9 @@ async def open_pop_consumer(
                 if options.strict_filter:
                     require_no_conflict(options.group, await instance.heartbeat_all(options.group))
                 await consumer._join()
-                tasks.start_soon(consumer._outstanding.watch)
+                tasks.start_soon(consumer._leases.watch)
                 if options.process_s is not None and not options.ordered:
-                    tasks.start_soon(watch_blocks, consumer._outstanding.blocks, options.process_s, tasks)
+                    tasks.start_soon(watch_blocks, consumer._engine, options.process_s)
                 if options.patterns:
                     wildcards = Wildcards(instance, options, consumer._take_matches)
                     await wildcards.begin()
@@ -581,4 +520,5 @@ async def open_pop_consumer(
                 instance.remove_consumer(consumer)
                 stop_responding()
         finally:
+            consumer._engine.leave()
             consumer._forget_topics()

@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Protocol
 
@@ -26,11 +26,10 @@ from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Batch, Filter, Position, Queue, Received, Sql, Start, Tag, to_ms
 from trimq.client.options import PullOptions
 from trimq.client.queue_reader import QueueLease, Reader
-from trimq.client.request_reply import send_reply
+from trimq.client.read_only import ReadOnly
 from trimq.client.requests import ANONYMOUS, BrokerApi, Pulled
 from trimq.client.timing import deadline_for, open_background
 from trimq.errors import BadRequest, Busy, Disconnected, NoRoute, TrimqError
-from trimq.message.retry import Failure
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import NO_EPOCH
 from trimq.wire.reasons import Reason
@@ -75,8 +74,8 @@ class PullConsumer:
         self._positions: dict[Queue, int] = {}
         self._cursors: dict[Queue, dict[int, int]] = {}
         """The offsets at which single reads have ended and not continued yet, each with its epoch."""
-        self._ahead = _ReadAhead(instance)
-        self._owner = _Unacknowledged(instance)
+        self._ahead = _ReadAhead()
+        self._owner = ReadOnly(instance)
 
     # Single reads
 
@@ -284,12 +283,10 @@ class PullConsumer:
                 partial(self._moved, queue),
             )
             self._tasks.start_soon(reader.run)
-        self._drop_stale()
 
     def _moved(self, queue: Queue) -> None:
         """Update the position after the broker has redirected a reader to another offset."""
         self._positions[queue] = self._readers[queue].position
-        self._drop_stale()
 
     async def _begin(self, queue: Queue, position: Position | None) -> int:
         if position is not None:
@@ -303,7 +300,6 @@ class PullConsumer:
         offset = await self._api.offset_of(queue, position)
         self._positions[queue] = offset
         reader.seek(offset)
-        self._drop_stale()
 
     def position(self, queue: Queue) -> int:
         """Return the offset after the last message that `poll` returned from an assigned queue."""
@@ -325,10 +321,9 @@ class PullConsumer:
                 while not self._ahead.ready:
                     self._ahead.news = anyio.Event()
                     await self._ahead.news.wait()
-        batch = [self._ahead.ready.popleft() for _ in range(min(max, len(self._ahead.ready)))]
+        batch = [self._ahead.take() for _ in range(min(max, len(self._ahead.ready)))]
         for message in batch:
             self._positions[message.queue] = message.offset + 1
-            await message._home.acknowledge(message)
         return batch
 
     async def follow(self, topic: str, position: Position, *, filter: Filter = EVERYTHING) -> None:
@@ -369,13 +364,6 @@ class PullConsumer:
             raise BadRequest(f"{queue} is not assigned", advice="call assign() first")
         return reader
 
-    def _drop_stale(self) -> None:
-        self._ahead.ready = deque(
-            message
-            for message in self._ahead.ready
-            if isinstance(message._home, QueueLease) and not message._home.process.dropped
-        )
-
     # Committed offsets
 
     async def committed(self, queue: Queue) -> int | None:
@@ -407,10 +395,9 @@ class PullConsumer:
 class _ReadAhead:
     """The `Sink` of a pull consumer's readers, which buffers their messages for `poll`."""
 
-    def __init__(self, instance: Instance) -> None:
-        self.ready: deque[Received] = deque()
+    def __init__(self) -> None:
+        self.ready: deque[tuple[QueueLease, Received]] = deque()
         self.news = anyio.Event()
-        self._instance = instance
 
     def capacity(self, reader: Reader) -> int:
         return READ_AHEAD - len(reader.process)
@@ -419,90 +406,30 @@ class _ReadAhead:
         return len(reader.process) * 2 <= READ_AHEAD
 
     def arrived(self, lease: QueueLease, messages: list[Received]) -> None:
-        self.ready.extend(messages)
+        self.ready.extend((lease, message) for message in messages)
         self.news.set()
 
-    def offer_again(self, messages: list[Received]) -> None:
-        self.ready.extendleft(reversed(messages))
+    def probed(self) -> None:
+        """Do nothing: it holds nothing back."""
 
     def drop_prefetched(self, readers: Collection[Reader]) -> None:
         for reader in readers:
-            lease = reader.lease
-            unread = {message.offset: len(message.body) for message in self.ready if message._home is lease}
-            lease.process.rewind(unread)
-            self.ready = deque(message for message in self.ready if message._home is not lease)
+            unread = {message.offset: len(message.body) for lease, message in self.ready if lease is reader.lease}
+            reader.process.rewind(unread)
+            self.forgot(reader.lease)
 
     def forgot(self, lease: QueueLease) -> None:
-        """Do nothing: this sink keeps no byte count."""
+        self.ready = deque(pair for pair in self.ready if pair[0] is not lease)
 
-    def entered(self, message: Received) -> None:
-        """Do nothing: message blocks are not tracked."""
-
-    def left(self, message: Received) -> None:
-        """Do nothing: message blocks are not tracked."""
-
-    def finished(self, lease: QueueLease, message: Received) -> None:
+    def take(self) -> Received:
+        lease, message = self.ready.popleft()
         lease.process.finish(message.offset, len(message.body))
         if self.has_capacity(lease.reader):
             lease.reader.nudge()
-
-    async def send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
-        raise _not_acknowledged()
-
-    async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        raise _not_acknowledged()
-
-    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
-        await send_reply(self._instance, message, body, tag=tag, own=properties)
-
-    async def suspend(self, lease: QueueLease, message: Received, after: timedelta) -> None:
-        raise _not_acknowledged()
-
-    async def settle(self, lease: QueueLease) -> None:
-        """Do nothing: a pull consumer has no handlers to wait for."""
-
-    def is_settled(self, lease: QueueLease) -> bool:
-        return True
+        return message
 
 
-class _Unacknowledged:
-    """The owner of messages that were only read. Acknowledging them does nothing."""
-
-    def __init__(self, instance: Instance | None = None) -> None:
-        self._instance = instance
-
-    def entered(self, message: Received) -> None: ...
-
-    def left(self, message: Received) -> None: ...
-
-    async def acknowledge(self, message: Received) -> bool:
-        return True
-
-    async def extend(self, message: Received, by: timedelta) -> None: ...
-
-    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
-        raise _not_acknowledged()
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
-        raise _not_acknowledged()
-
-    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
-        if self._instance is None:
-            raise BadRequest("cannot reply to a message that was read without a client")
-        await send_reply(self._instance, message, body, tag=tag, own=properties)
-
-    async def suspend(self, message: Received, after: timedelta) -> None:
-        raise _not_acknowledged()
-
-
-UNACKNOWLEDGED = _Unacknowledged()
-
-
-def _not_acknowledged() -> BadRequest:
-    return BadRequest(
-        "a message from a pull consumer cannot be retried, released or dead-lettered",
-        advice="read it again from its offset, or use subscribe()",
-    )
+UNACKNOWLEDGED = ReadOnly()
 
 
 @asynccontextmanager

@@ -1,7 +1,7 @@
 """The push consumer: prefetch, delivery, acknowledgement and retries.
 
 A consumer runs one task for each assigned queue (`Reader`), a few for itself (`Assignment`), and none per message.
-`HandlerQueue` tracks the messages that were fetched but are not finished.
+`QueueSource` tracks the messages that were fetched but are not finished.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ import anyio.abc
 from trimq.client.admin_requests import AdminRequests, ConsumerStats
 from trimq.client.assignment import Assignment
 from trimq.client.connection import Instance
-from trimq.client.delivery import HandlerQueue
+from trimq.client.engine import CLOSE_GRACE_S, Engine
 from trimq.client.filter_conflicts import require_no_conflict
-from trimq.client.handlers import check_concurrency, run_handlers
+from trimq.client.handlers import run_handlers
 from trimq.client.holds import Holds
 from trimq.client.model import EVERYTHING, Filter, Queue, Rebalance, Received, Start
 from trimq.client.options import ConsumerOptions, PopOptions, PushOptions
-from trimq.client.queue_reader import QueueLease, Reader
+from trimq.client.outcomes import Outcome
+from trimq.client.queue_reader import Reader
+from trimq.client.queue_source import Pushed, QueueDelivery, QueueSource
 from trimq.client.requests import filter_kind
 from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import EventLoop, open_background
@@ -32,7 +34,6 @@ from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
 from trimq.logs import library_log
 from trimq.message.names import check_topic
-from trimq.message.retry import RetryPolicy
 from trimq.wire.body.heartbeat import ConsumerData, SubscriptionData
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.headers.client import ALL_TOPICS
@@ -167,9 +168,9 @@ class PushConsumer:
         readers: dict[Queue, Reader] = {}
         self._running = ConsumerStats(instance, options, readers)
         holds = Holds(instance, options.group, readers, self._hold_lost)
-        self._delivery = HandlerQueue(instance, options, readers, self._running, tasks, holds)
-        self._assignment = Assignment(instance, options, readers, self._delivery, holds, tasks, self._changed)
-        self._has_left = False
+        self._engine: Engine[Pushed] = Engine(instance, options, tasks.start_soon)
+        self._source = QueueSource(self._engine, options, readers, self._running, holds)
+        self._assignment = Assignment(instance, options, readers, self._source, holds, tasks, self._changed)
         self._instance = instance
         self._options = options
         self._since_ms = instance.clock.wall_ms()
@@ -187,28 +188,28 @@ class PushConsumer:
         """Return the next message from any assigned queue. Iteration ends when the consumer stops."""
         await self._checkpoint()
         while True:
-            message = await self._delivery.offered.take()
-            owner = message._home
-            if isinstance(owner, QueueLease):
-                if not self._delivery.admit(owner, message):
-                    continue
-                if self._pace is not None and not await self._wait_for_rate_limit(self._pace, message, owner):
-                    continue
-            return message
+            message = await self._engine.take()
+            if self._pace is None or await self._wait_for_rate_limit(self._pace, message):
+                return message
 
-    async def _wait_for_rate_limit(self, pace: RateLimiter, message: Received, owner: QueueLease) -> bool:
-        """Wait for the rate limiter, and return False if the queue was revoked or paused meanwhile.
+    async def _wait_for_rate_limit(self, pace: RateLimiter, message: Received) -> bool:
+        """Wait for the rate limiter. If the message may not start after all, or if cancelled, put it back."""
+        delivery, isolation = message._home, self._engine.isolation
+        if not isinstance(delivery, QueueDelivery):
+            return True
 
-        If cancelled, put the message back.
-        """
+        def is_wanted() -> bool:
+            is_free = not (delivery.lease.reader.is_probing or isolation.is_exclusive)
+            return not delivery.lease.is_over and (is_free or delivery is isolation.turn)
+
         may_start = False
         try:
-            may_start = await pace.acquire(
-                self._stopped, lambda: not owner.is_over and not self._delivery.must_wait(owner, message)
-            )
+            may_start = await pace.acquire(self._stopped, is_wanted)
         finally:
-            if not may_start:
-                self._delivery.take_back(owner, message)
+            if delivery.lease.is_over:
+                self._engine.end(delivery)
+            elif not may_start:
+                self._engine.runner.put_back(delivery)
         return may_start
 
     async def run(
@@ -225,7 +226,6 @@ class PushConsumer:
 
         To run it in the background, use `await nursery.start(consumer.run, handler)`.
         """
-        check_concurrency(concurrency)
         timeout = self._options.cancel_after_s
         await run_handlers(self, handler, concurrency=concurrency, timeout=timeout, task_status=task_status)
 
@@ -291,11 +291,11 @@ class PushConsumer:
 
         Messages that were already prefetched are still delivered.
         """
-        self._delivery.pause(queues)
+        self._source.pause(queues)
 
     def resume(self, *queues: Queue) -> None:
         """Resume fetching from the given queues, or by default from all paused queues."""
-        self._delivery.resume(queues)
+        self._source.resume(queues)
 
     @property
     def assignment(self) -> frozenset[Queue]:
@@ -330,7 +330,7 @@ class PushConsumer:
         topics = topic, self._assignment.retry_topic
         assigned = self._assignment.readers.values()
         readers = [reader for reader in assigned if topic == ALL_TOPICS or reader.queue.topic in topics]
-        self._delivery.drop_prefetched(readers)
+        self._source.drop_prefetched(readers)
         for reader in readers:
             reader.start_probing()
 
@@ -344,9 +344,10 @@ class PushConsumer:
         """Seek the assigned queues to these offsets, and discard their prefetched messages."""
         self._assignment.reset(offsets)
 
-    def _consume(self, message: Received) -> bool:
-        """Deliver a message ahead of all others."""
-        return self._delivery.offered.offer_first(message)
+    def _consume(self, message: Received, respond: Callable[[Outcome, float], None]) -> bool:
+        if not self._engine.is_stopped:
+            self._source.deliver_directly(message, respond)
+        return not self._engine.is_stopped
 
     def _running_info(self) -> ConsumerRunningInfo:
         """Return the report that `mqadmin consumerStatus` shows."""
@@ -356,28 +357,25 @@ class PushConsumer:
         self._assignment.hold_lost(queue)
 
     def _changed(self, change: Rebalance) -> None:
-        self._delivery.rebalanced(change)
+        self._source.rebalanced(change)
         self._changes.notify(change)
 
     # Shutdown
 
-    async def _retry_policy(self, message: Received) -> RetryPolicy:
-        """Return the policy that decides about a failed message. Raises `TrimqError` if it is unknown."""
-        return await self._delivery.retries.policy(message, must_be_current=True)
-
     def stop(self) -> None:
         """Stop delivering messages, which ends `run` and all iteration."""
         self._stopped.set()
-        self._delivery.stop()
+        self._source.stop()
         self._changes.end()
 
     async def _leave(self) -> None:
         """Stop, commit the offsets and leave the group, so that others take over the queues. It can be repeated."""
         self.stop()
-        await self._delivery.wait_finished()
+        with anyio.move_on_after(CLOSE_GRACE_S, shield=True):
+            await self._engine.until(lambda: not self._engine.is_busy)
         await self._assignment.leave()
+        self._engine.leave()
         self._instance.remove_consumer(self)
-        self._has_left = True
 
 
 def _warn_if_subscribed(instance: Instance, options: PushOptions) -> None:
@@ -423,13 +421,14 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 else:
                     await tasks.start(assignment.run)
                 if not options.ordered and not options.broadcast and options.limits.process_s != inf:
-                    tasks.start_soon(watch_blocks, consumer._delivery.blocks, options.handler_timeout_s, tasks)
+                    tasks.start_soon(watch_blocks, consumer._engine, options.handler_timeout_s)
                 yield consumer
-                consumer._delivery.warn_unacknowledged()
+                consumer._source.warn_unacknowledged()
             finally:
-                if not consumer._has_left:  # an app's consumers leave together
+                if not consumer._engine.has_left:  # an app's consumers leave together
                     await consumer._leave()
                 stop_watching()
                 stop_responding()
         finally:
+            consumer._engine.leave()
             assignment.forget_topics()

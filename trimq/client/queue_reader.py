@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from datetime import timedelta
 from itertools import pairwise
 from typing import Protocol
 
@@ -29,13 +28,13 @@ from trimq.client.connection import Instance
 from trimq.client.encoding import decode_records
 from trimq.client.model import Filter, Queue, Received
 from trimq.client.queue_history import QueueHistory
+from trimq.client.read_only import ReadOnly
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi, Pulled
 from trimq.client.routes import LEADER_ID
 from trimq.client.timing import Backoff
 from trimq.errors import Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
-from trimq.message.retry import Failure
 from trimq.wire.body.holds import QueueProgress
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import NO_EPOCH
@@ -159,7 +158,9 @@ class Sink(Protocol):
 
     def arrived(self, lease: QueueLease, messages: list[Received]) -> None: ...
 
-    def offer_again(self, messages: list[Received]) -> None: ...
+    def probed(self) -> None:
+        """Called when a reader has found that the broker still delivers from its queue."""
+        ...
 
     def drop_prefetched(self, readers: Collection[Reader]) -> None:
         """Move readers back over the messages that have not started."""
@@ -169,109 +170,29 @@ class Sink(Protocol):
         """Stop accounting for the unfinished messages of a lease that was dropped."""
         ...
 
-    def entered(self, message: Received) -> None: ...
-
-    def left(self, message: Received) -> None: ...
-
-    def finished(self, lease: QueueLease, message: Received) -> None: ...
-
-    async def send_back(
-        self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure
-    ) -> None: ...
-
-    async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None: ...
-
-    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None: ...
-
-    async def suspend(self, lease: QueueLease, message: Received, after: timedelta) -> None: ...
-
-    async def settle(self, lease: QueueLease) -> None:
-        """Stop delivering a lease's messages, and wait until none of them is in a handler."""
-        ...
-
-    def is_settled(self, lease: QueueLease) -> bool: ...
-
 
 class QueueLease:
-    """The owner of the messages read from one queue, from an assignment or seek until the next one.
+    """A queue from an assignment or seek until the next one. Outcomes from before then have no effect."""
 
-    Each message refers to its lease, so an acknowledgement that arrives after the queue was released or seeked has no
-    effect.
-    """
+    __slots__ = ("history", "leaving", "process", "reader", "stamps")
 
-    __slots__ = (
-        "cancelled", "history", "leaving", "parked", "process", "reader", "sink", "stamps", "successors", "unstored",
-        "waits",
-    )  # fmt: skip
-
-    def __init__(self, sink: Sink, reader: Reader, offset: int, history: QueueHistory | None = None) -> None:
-        self.sink = sink
+    def __init__(self, reader: Reader, offset: int, history: QueueHistory | None = None) -> None:
         self.reader = reader
         self.process = ProcessQueue(offset)
         self.history = history or QueueHistory()
-        self.successors: deque[Received] | None = None
-        """For an ordered consumer, the messages that wait for the current one to finish."""
-        self.waits = False
-        """For an ordered consumer, True while delivery waits for a message from before a seek to finish."""
         self.leaving = False
         """True once delivery has stopped because the queue is being released."""
-        self.cancelled: set[int] = set()  # membership only
-        """The unfinished offsets whose blocks were cancelled while the consumer stayed open."""
-        self.parked: list[Received] = []
-        """The messages whose turn has come while the reader was probing."""
-        self.unstored = 0
-        """The number of its retries and dead letters that are being stored."""
         self.stamps: dict[str, int] = {}
-        """The stamps of those that a failure could still lose, each with its highest position."""
-
-    @property
-    def consumer_group(self) -> str:
-        return self.reader._consumer_group
+        """The stamps of the retries and dead letters that a failure could still lose, each with its last position."""
 
     @property
     def is_over(self) -> bool:
         """True once no more of its messages may start."""
         return self.leaving or self.process.dropped
 
-    def has_started(self, offset: int) -> bool:
-        """Return whether the application may still report an outcome for a message that waits to be delivered."""
-        return offset in self.history.attempts or offset in self.cancelled or self.process.is_finished(offset)
-
     def progress(self) -> QueueProgress:
         """Return what the next owner must know besides the commit offset."""
         return self.history.progress(self.process.commit_offset, self.process.finished_ranges())
-
-    def entered(self, message: Received) -> None:
-        self.sink.entered(message)
-
-    def left(self, message: Received) -> None:
-        self.sink.left(message)
-
-    def finished(self, message: Received) -> None:
-        if not self.process.dropped:
-            self.sink.finished(self, message)
-
-    async def acknowledge(self, message: Received) -> bool:
-        self.finished(message)
-        return not self.process.dropped
-
-    async def extend(self, message: Received, by: timedelta) -> None:
-        """Do nothing: the consumer holds the message for as long as it holds the queue."""
-
-    async def suspend(self, message: Received, after: timedelta) -> None:
-        if not self.process.dropped:
-            await self.sink.suspend(self, message, after)
-
-    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
-        if not self.process.dropped:
-            await self.sink.send_back(self, message, after, cause)
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
-        if not self.process.dropped or self.process.is_finished(message.offset):
-            await self.sink.dead_letter(self, message, cause)
-
-    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
-        await self.sink.reply(message, body, tag, properties)
 
 
 class Reader:
@@ -302,7 +223,7 @@ class Reader:
         """Called when the broker redirects the reader to another offset, which invalidates the cached commit."""
         self._check_hold = check_hold
         """Returns True if the queue is held, and then follows a reset, or stops the reader if the hold is lost."""
-        self.lease = QueueLease(sink, self, offset, history)
+        self.lease = QueueLease(self, offset, history)
         """The lease of the unfinished messages. A seek replaces it."""
         self.scope = anyio.CancelScope()
         self._instance = instance
@@ -310,6 +231,7 @@ class Reader:
         self._consumer_group = consumer_group
         self._wanted = wanted
         self._sink = sink
+        self._owner = ReadOnly(instance, consumer_group)
         self.last_pull_ms = 0
         """The wall clock time of the latest pull response."""
         self.last_pull_s = 0.0
@@ -358,7 +280,7 @@ class Reader:
 
     def _begin_at(self, offset: int, history: QueueHistory | None) -> None:
         self._forget()
-        self.lease = QueueLease(self._sink, self, offset, history)
+        self.lease = QueueLease(self, offset, history)
 
     def drop(self) -> None:
         """Stop reading, because the queue was released."""
@@ -432,8 +354,7 @@ class Reader:
             self._take(pulled, offset)
             self._moved_by = address
         self.is_probing = False
-        parked, self.lease.parked = self.lease.parked, []
-        self._sink.offer_again(parked)
+        self._sink.probed()
 
     async def _read_once(self) -> None:
         if self._recreated:
@@ -505,7 +426,7 @@ class Reader:
         lease = self.lease
         messages: list[Received] = []
         if pulled.code == ResponseCode.SUCCESS:
-            messages = lease.history.unfinished(decode_records(pulled.body, self.queue, self._wanted, lease))
+            messages = lease.history.unfinished(decode_records(pulled.body, self.queue, self._wanted, self._owner))
         size = sum(len(message.body) for message in messages)
         lease.process.add([message.offset for message in messages], max(pulled.next_offset, offset), size)
         if messages:

@@ -24,7 +24,8 @@ import anyio
 from trimq.client.bodies import CONTENT_TYPE
 from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
-from trimq.client.model import BodyReader, DeadLetter, Message, Receipt, Received, Retry, Suspend
+from trimq.client.model import BodyReader, DeadLetter, Message, Receipt, Received, Suspend, outcome_of
+from trimq.client.outcomes import Ending, decide
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, RequestFailed, TrimqError
 from trimq.message import properties
@@ -36,11 +37,11 @@ from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command
 from trimq.wire.headers.send import PushReplyHeader, SendHeader
 
-__all__ = ["PendingReplies", "PolicyOf", "Reply", "refuse_late_retry", "send_reply"]
+__all__ = ["PendingReplies", "Reply", "refuse_late_retry", "send_reply"]
 
 log = logging.getLogger(__name__)
 
-PolicyOf = Callable[[Received], Awaitable[RetryPolicy]]
+PolicyOf = Callable[[], Awaitable[RetryPolicy]]
 
 REPLY_PRODUCER = "TRIMQ_REPLY"
 """The producer group under which replies are sent."""
@@ -209,21 +210,13 @@ async def refuse_late_retry(instance: Instance, request: Received, error: Except
     cause = Failure.of(error)
     reason = f"{cause.error_type}: {cause.reason}"
     with anyio.move_on_after(min(left_s, instance.default_timeout)), suppress(TrimqError):
-        delay_s = _retry_delay_s(request, error, await policy_of(request))
-        if delay_s is not None and delay_s < left_s:
+        policy = await policy_of()
+        outcome = decide(outcome_of(error), request.attempt, policy)
+        if outcome.ending is Ending.RETRY and outcome.delay_s < left_s:
             return
         await send_reply(instance, request, b"failed", tag=None, own={ERROR: reason})
-        if delay_s is not None:
+        if outcome.ending is Ending.RETRY:
             raise DeadLetter(f"no time was left to retry the request: {reason}") from error
-
-
-def _retry_delay_s(request: Received, error: Exception, policy: RetryPolicy) -> float | None:
-    """Return the time until the next attempt, or None if there is none."""
-    if isinstance(error, DeadLetter) or policy.is_last(request.attempt):
-        return None
-    if isinstance(error, Retry) and error.after is not None:
-        return error.after.total_seconds()
-    return policy.delay_after(request.attempt) or 0
 
 
 _COPIED = (properties.CORRELATION_ID, properties.REPLY_TO_CLIENT, properties.TTL)

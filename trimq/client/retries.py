@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import count
-from math import inf
 from typing import Final
 
 import anyio
-import anyio.abc
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import delay_level
 from trimq.client.model import DeadLetter, Queue, Received, Retry
-from trimq.client.options import DEFAULT_ATTEMPTS, ConsumerOptions
+from trimq.client.options import ConsumerOptions
+from trimq.client.outcomes import Outcome
 from trimq.client.requests import BrokerApi
 from trimq.errors import BrokerError, TrimqError
 from trimq.logs import library_log
@@ -28,7 +28,7 @@ from trimq.wire.command import Command
 from trimq.wire.headers.send import SendBackResponse
 from trimq.wire.reasons import Reason
 
-__all__ = ["Retries", "after_last_attempt", "get_policy", "own_limit"]
+__all__ = ["Retries", "get_policy"]
 
 log = library_log(__name__)
 
@@ -61,12 +61,12 @@ class Retries:
         """Return the id for one outcome. The broker stores a repeated request once."""
         return next(self._request_ids)
 
-    def prefetch(self, queue: Queue, tasks: anyio.abc.TaskGroup) -> None:
+    def prefetch(self, queue: Queue, spawn: Callable[..., object]) -> None:
         """Keep the policy for a queue's messages current from now on, in case one of them fails during an outage."""
         name = self._instance.routes.owner(queue)
         if name not in self._watched:
             self._watched.add(name)
-            tasks.start_soon(self._watch, name)
+            spawn(self._watch, name)
 
     async def _watch(self, name: str) -> None:
         """Fetch a policy periodically. If its replica group is gone for long, stop until more messages arrive."""
@@ -84,21 +84,19 @@ class Retries:
             return DEFAULT_POLICY
         return SubscriptionGroupConfig.from_json(response.body).retry_policy()
 
-    async def policy(self, message: Received, *, replica_group: str = "", must_be_current: bool = False) -> RetryPolicy:
+    async def policy(self, replica_group: str, *, must_be_current: bool = False) -> RetryPolicy:
         """Return the policy for a failed message: the group's, with this consumer's limit and the default delays.
 
-        In an outage it is the last one known, or with `must_be_current`, `TrimqError` is raised. Pass `replica_group`
-        if it is known, because a route may have changed since the delivery.
+        In an outage it is the last one known, or with `must_be_current`, `TrimqError` is raised.
         """
-        name = replica_group or self._instance.routes.owner(message.queue)
-        policy = (await self._group_policy(name, must_be_current)).for_consumer(self._options.max_attempts)
+        policy = (await self._group_policy(replica_group, must_be_current)).for_consumer(self._options.max_attempts)
         if policy.delays is None:
             policy = replace(policy, delays=(IN_PLACE_DELAY_S,) if self._options.in_queue_order else DEFAULT_DELAYS)
         return policy
 
-    def is_outdated(self, queue: Queue) -> bool:
-        """Return whether the policy for a queue's messages could not be refreshed."""
-        return self._instance.routes.owner(queue) in self._outdated
+    def is_outdated(self, replica_group: str) -> bool:
+        """Return whether a replica group's policy could not be refreshed."""
+        return replica_group in self._outdated
 
     async def _group_policy(self, name: str, must_be_current: bool) -> RetryPolicy:
         now = anyio.current_time()
@@ -118,12 +116,13 @@ class Retries:
             self._policies[name] = anyio.current_time() + POLICY_TTL_S, policy
         return policy
 
-    async def send_back(
-        self, message: Received, policy: RetryPolicy, after: timedelta | None, cause: Failure, request_id: int
-    ) -> SendBackResponse:
-        """Have the broker redeliver a message after this delay, or else by the group's policy."""
-        level, delay_ms = (0, -1) if after is None else (delay_level(after), round(after.total_seconds() * 1000))
-        return await self._send(message, level, retry_max_times(policy), cause, None, request_id, delay_ms)
+    async def send_back(self, message: Received, retry: Outcome, request_id: int) -> SendBackResponse:
+        """Have the broker redeliver a message."""
+        assert retry.policy is not None, "it has been decided"
+        level, delay_ms = 0, -1  # by the group's policy
+        if retry.has_own_delay:
+            level, delay_ms = delay_level(timedelta(seconds=retry.delay_s)), round(retry.delay_s * 1000)
+        return await self._send(message, level, retry_max_times(retry.policy), retry.cause, None, request_id, delay_ms)
 
     async def dead_letter(
         self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None, request_id: int = 0
@@ -174,16 +173,6 @@ def _unexpected(error: BaseException | None) -> BaseException | None:
     """Return the exception, unless the handler has only raised it to state its outcome."""
     is_decision = isinstance(error, DeadLetter | Retry) and not (error.__cause__ or error.__context__)
     return None if is_decision else error
-
-
-def own_limit(options: ConsumerOptions) -> float:
-    """Return the `max_attempts` that the application has set, or infinity."""
-    return inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
-
-
-def after_last_attempt(message: Received, cause: Failure) -> Failure:
-    """Return the cause to store with a message that has no attempts left."""
-    return replace(cause, reason=cause.reason or f"{message.attempt} attempts failed")
 
 
 async def get_policy(instance: Instance, replica_group: str, consumer_group: str) -> RetryPolicy | None:

@@ -9,22 +9,24 @@ instead of for `default_timeout`. One task watches all handlers, and cancels tho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
 from types import TracebackType
+from typing import Any
 
 import anyio
-import anyio.abc
 
+from trimq.client.attempt import Attempt, attempt_of
+from trimq.client.engine import Engine
 from trimq.client.model import Received
+from trimq.client.outcomes import Ending, Outcome
 from trimq.client.timing import EventLoop
-from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "stop_timer", "until_given_up", "watch_blocks"]
+__all__ = ["GRACE_MAX_S", "TimeLimit", "grace_s", "lift_time_limit", "until_given_up", "watch_blocks"]
 
 log = library_log(__name__)
 
@@ -40,39 +42,28 @@ def _exceeded(limit_s: float) -> TimeoutError:
     return TimeoutError(f"in its handler for more than {limit_s:g} s")
 
 
-def give_up(message: Received, limit_s: float, tasks: anyio.abc.TaskGroup) -> None:
-    """Count the attempt of a handler that is still running as failed. Its block then ends without an outcome.
-
-    The message's owner is told `left` once it has the outcome, and again when the block ends.
-    """
-
-    async def fail() -> None:
-        try:
-            await message._home.send_back(message, None, Failure.of(_exceeded(limit_s)))
-        except TrimqError as error:
-            log.warning("cannot send message back to the broker", extra={"id": message.id, "error": error})
-        message._home.left(message)
-
-    if not message._mark_returned():
+def give_up(attempt: Attempt, message: Received, limit_s: float) -> None:
+    """Count the attempt of a handler that is still running as failed. Its block then ends without an outcome."""
+    if attempt.is_returned:
         return
     log.warning(
         "handler timed out and cannot be stopped, so it may still be running when its message is redelivered",
         extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
     )
-    tasks.start_soon(fail)
+    engine = attempt.engine
+    if not engine.has_left:
+        engine.settle_soon({attempt: message}, Outcome(Ending.RETRY, Failure.of(_exceeded(limit_s))))
+    engine.runner.blocks.pop(attempt, None)
+    engine.notify()
 
 
-async def watch_blocks(
-    blocks: Callable[[], Iterable[tuple[Received, float]]], limit_s: float, tasks: anyio.abc.TaskGroup
-) -> None:
+async def watch_blocks(engine: Engine[Any], limit_s: float) -> None:
     """Give up the blocks that exceed the limit outside `run`, where nothing can cancel them. Runs until cancelled."""
-    now = EventLoop().now
     while True:
         await anyio.sleep(min(limit_s / 4, 60.0))
-        before = now() - limit_s - grace_s(limit_s)
-        for message, since in blocks():
-            if since < before:
-                give_up(message, limit_s, tasks)
+        for attempt in engine.runner.overdue(engine.now() - limit_s - grace_s(limit_s)):
+            if attempt.has_time_limit:
+                give_up(attempt, engine.runner.active[attempt], limit_s)
 
 
 class _Timer:
@@ -110,7 +101,7 @@ class _Timer:
         finally:
             self.scope = anyio.CancelScope()
             self.scope.__enter__()
-        if message is not None and message._returned:  # it has its outcome already
+        if message is not None and message._home.is_returned:  # it has its outcome already
             return stopped or isinstance(error, Exception)
         if stopped and error is not None:
             raise _exceeded(self.limit_s) from error
@@ -120,8 +111,9 @@ class _Timer:
 _timer: ContextVar[_Timer] = ContextVar("timer")
 
 
-def stop_timer() -> None:
-    """Stop timing the calling handler."""
+def lift_time_limit(message: Received) -> None:
+    """Stop timing the calling handler, whose work is done."""
+    attempt_of(message).has_time_limit = False
     if (timer := _timer.get(None)) is not None:
         timer.due = inf
 
@@ -156,8 +148,8 @@ class TimeLimit:
         else:
             timer.scope.__exit__(None, None, None)
 
-    async def enforce(self, tasks: anyio.abc.TaskGroup) -> None:
-        """Stop the handlers that are late, until cancelled. Messages are given up in `tasks`."""
+    async def enforce(self) -> None:
+        """Stop the handlers that are late, until cancelled."""
         while True:
             now = anyio.current_time()
             for timer in self._timers:
@@ -166,7 +158,7 @@ class TimeLimit:
                 if timer.scope.cancel_called:
                     timer.due = inf
                     assert timer.message is not None
-                    give_up(timer.message, self._limit_s, tasks)
+                    give_up(attempt_of(timer.message), timer.message, self._limit_s)
                     timer.waiting.cancel()
                 else:
                     timer.due = now + grace_s(self._limit_s)

@@ -27,7 +27,6 @@ from trimq.message import properties
 from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import unpack_record
-from trimq.message.retry import Failure
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader
@@ -278,23 +277,19 @@ async def end_half(
 class _NoOwner:
     """The owner of a half message that is passed to `check`. It rejects every consumer operation."""
 
-    def entered(self, message: Received) -> None: ...
+    consumer_group = ""
+    is_returned = False
 
-    def left(self, message: Received) -> None: ...
+    def entered(self) -> None: ...
 
-    async def acknowledge(self, message: Received) -> bool:
+    async def settle(self, message: Received, outcome: object) -> bool:
         self._refuse()
+
+    async def leave(self, message: Received, outcome: object, *, is_stated: bool) -> None:
+        if outcome is not None:
+            self._refuse()
 
     async def extend(self, message: Received, by: timedelta) -> None:
-        self._refuse()
-
-    async def suspend(self, message: Received, after: timedelta) -> None:
-        self._refuse()
-
-    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
-        self._refuse()
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
         self._refuse()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable
 
 import anyio
 
-from trimq.client.acks import ACK_GRACE_S
+from trimq.client.attempt import OUTCOME_GRACE_S
 from trimq.client.connection import Instance
 from trimq.client.lease import EARLY, REQUESTS_AT_ONCE, Lease
 from trimq.client.timing import map_concurrently
 
-__all__ = ["Unreached"]
+__all__ = ["HandBack", "Unreached"]
 
 HandBack = Callable[[float], Awaitable[None]]
 """Has a message redelivered after this many seconds, without using an attempt."""
@@ -41,7 +41,7 @@ class Unreached:
     async def hand_back(self, group: str) -> None:
         """Hand a consumer group's messages back now, even if cancelled."""
         if kept := self._by_group.pop(group, None):
-            with anyio.move_on_after(ACK_GRACE_S, shield=True):
+            with anyio.move_on_after(OUTCOME_GRACE_S, shield=True):
                 await map_concurrently(lambda hand_back: hand_back(0), list(kept.values()), most=REQUESTS_AT_ONCE)
 
     async def close(self) -> None:

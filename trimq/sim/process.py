@@ -11,6 +11,7 @@ import trio
 
 from trimq.client.callbacks import failure_observers
 from trimq.client.client import SIMULATED_HOST, Client, open_client
+from trimq.client.runner import Isolation
 from trimq.env import Clock
 from trimq.sim.deterministic import HOST, THREADS_IN_PLACE, VirtualClock, drop_shields
 from trimq.sim.net import HostNetwork, SimNetwork
@@ -34,6 +35,7 @@ class ClientHost:
         self._wall = wall
         self._seed = seed
         self._clients = 0
+        self._isolation = Isolation()
 
     def runs_caller(self) -> bool:
         return self._clock.runs_caller()
@@ -52,6 +54,7 @@ class ClientHost:
             default_timeout=default_timeout,
             trace=trace,
             credentials=credentials,
+            isolation=lambda: self._isolation,
         )
 
 

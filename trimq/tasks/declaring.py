@@ -9,11 +9,13 @@ from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 import msgspec
 
+from trimq.client.attempt import attempt_of
 from trimq.client.bodies import encode_value, explain
 from trimq.client.client import Client
 from trimq.client.model import Received, Start
+from trimq.client.outcomes import DONE
 from trimq.client.pop_consumer import PopConsumer
-from trimq.client.pop_lease import owner_of
+from trimq.client.time_limit import lift_time_limit
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message import properties
@@ -136,9 +138,9 @@ class TaskWorker:
     async def store_result(self, job: Received, result: object) -> None:
         if WANTS_RESULT not in job.properties or not self._task.has_results:
             return
-        if job._returned or job._unconfirmed is not None:  # it has retried, released or dead-lettered itself
+        if attempt_of(job).outcome not in (None, DONE):  # it has retried, released or dead-lettered itself
             return
-        owner_of(job).lift_time_limit()
+        lift_time_limit(job)
         try:
             value = encode_value(result)
             self._task.result_codec.check(result, value)

@@ -14,11 +14,12 @@ from typing import Any, TypeAlias, cast
 import anyio
 import sniffio
 
+from trimq.client.attempt import attempt_of
 from trimq.client.callbacks import call_in_thread
-from trimq.client.handlers import CLOSE_GRACE_S
+from trimq.client.engine import CLOSE_GRACE_S
 from trimq.client.mistakes import needs_asyncio
 from trimq.client.model import Filter, Received, raise_if_outcome
-from trimq.client.request_reply import PolicyOf, refuse_late_retry
+from trimq.client.request_reply import refuse_late_retry
 from trimq.client.unawaited import Calls, call_checked, noting, recording, require_awaited
 from trimq.message.names import DLQ_PREFIX
 from trimq.message.properties import DLQ_REASON
@@ -74,9 +75,7 @@ class Host:
     """Stops the application, if it has the process to itself."""
 
 
-def dispatcher(
-    group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host, policy_of: PolicyOf
-) -> CallNext:
+def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host) -> CallNext:
     """Return the consumer group's handler, which dispatches each message to the function for its topic."""
     supply = partial(host.resources.get, opened=run.resources)
     has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
@@ -121,7 +120,7 @@ def dispatcher(
                     ' start it with `trimq run`, or call app.run(backend="asyncio")'
                 ) from error
             if message.wants_reply:
-                await refuse_late_retry(run.client.instance, message, error, policy_of)
+                await refuse_late_retry(run.client.instance, message, error, attempt_of(message).current_policy)
             raise
         if not has_outputs:
             return

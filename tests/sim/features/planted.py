@@ -28,8 +28,8 @@ from broker.store.message_store import MessageStore
 from broker.topics import compaction
 from tests.sim.bug import Bug, replaced
 from tests.sim.plan import with_compaction, with_moves
-from trimq.client.delivery import HandlerQueue
 from trimq.client.producer import Producer
+from trimq.client.queue_source import QueueDelivery
 from trimq.client.request_reply import PendingReplies
 from trimq.client.shares import Shares
 from trimq.message import names, properties
@@ -155,14 +155,10 @@ def _locks_for_everybody() -> Patch:
 def _ordered_consumer_runs_ahead() -> Patch:
     """Messages that arrive together are passed to concurrent handlers, ignoring their order."""
 
-    def make(_: Any) -> Any:
-        def arrived(self: HandlerQueue, holding: Any, messages: Any) -> None:
-            self._bytes_held += sum(len(message.body) for message in messages)
-            self.offered.offer(messages)
+    def make(original: Any) -> Any:
+        return lambda self, source, lease, message, lane: original(self, source, lease, message, None)
 
-        return arrived
-
-    return replaced(HandlerQueue, "arrived", make)
+    return replaced(QueueDelivery, "__init__", make)
 
 
 # -- batches, filters and broadcast ------------------------------------------------------------------------------------

@@ -181,7 +181,7 @@ class Reporter:
 
     def write(self) -> None:
         popping = [each for each in self._consumers if isinstance(each, PopConsumer)]
-        self.report.is_settling = any(each._outstanding.in_process.held for each in popping)
+        self.report.is_settling = any(each._engine.is_busy for each in popping)
         self.report.resident = resident_bytes() or 0
         try:
             if not self._path.parent.exists():  # temporary files have been cleaned up
