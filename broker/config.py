@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from broker.auth.plain_acl import plain_files
-from broker.metadata.ops import LEVEL_7
+from broker.metadata.ops import LEVEL_8
 from broker.store.identity import stored_group
 from broker.store.retention import RetentionConfig
 from trimq import typed_values as values
@@ -466,8 +466,8 @@ class BrokerConfig:
     """Reject a consumer whose subscription differs from the rest of its group, or whose client id is in use."""
     server_side_reset: bool = _key("useServerSideResetOffset", values.boolean(), True)
     """If false, an offset reset is sent to every member of the consumer group (220), and fails if there is none."""
-    max_feature_level: int = _key("maxFeatureLevel", values.integer(6, LEVEL_7), LEVEL_7)
-    """The highest feature level that this replica announces or raises its group to. 6 allows a rollback to 0.3."""
+    max_feature_level: int = _key("maxFeatureLevel", values.integer(6, LEVEL_8), LEVEL_8)
+    """The highest feature level that this replica announces or raises its group to. 7 allows a rollback to 0.4."""
     store_reply: bool = _key("storeReplyMessageEnable", values.boolean(), True)
     """Whether a reply is also stored after it is delivered to the waiting client."""
     property_filter: bool = _key("enablePropertyFilter", values.boolean(), True)

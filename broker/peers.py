@@ -86,13 +86,15 @@ class Peers(Component):
 
     @leader_task
     async def rise(self) -> None:
-        """Raise the group to the newest level as soon as all replicas support it."""
-        if self._config.max_feature_level < ops.LEVEL_7:
-            return
+        """Raise the group to each of the newest levels as soon as all replicas support it."""
+        for level in range(ops.LEVEL_7, self._config.max_feature_level + 1):
+            await self._rise_to(level)
+
+    async def _rise_to(self, level: int) -> None:
         pause_s = FIRST_PAUSE_S
         while True:
             try:
-                await self.raise_level(ops.LEVEL_7, "feature level 7")
+                await self.raise_level(level, f"feature level {level}")
             except (Refused, OutcomeUnknown) as error:
                 log.debug("the feature level cannot rise yet", extra={"error": str(error)})
             else:

@@ -52,14 +52,16 @@ import anyio
 import sniffio
 
 from trimq.blocking.portal import Portal
-from trimq.client.callbacks import call_in_thread, refuse_generator
+from trimq.client.callbacks import call_in_thread, is_async, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.engine import CLOSE_GRACE_S
 from trimq.client.handlers import check_concurrency
 from trimq.client.model import EVERYTHING, Filter, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
+from trimq.client.outages import through_outage
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
+from trimq.client.routes import DEFAULT_TOPIC
 from trimq.client.signals import stopping_at_signals
 from trimq.client.time_limit import until_given_up
 from trimq.client.timing import open_background
@@ -74,6 +76,7 @@ from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dispatcher
+from trimq.tasks.hooks import Hook
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
 from trimq.tasks.running import FromOtherThread, Run, in_loop_of, open_portal, thread_calls
@@ -83,7 +86,7 @@ from trimq.tasks.task import Definition, RelayedJobs
 if TYPE_CHECKING:
     from trimq import blocking
 
-__all__ = ["App", "CallNext", "HandlerOptions", "Job", "JobFailed", "Middleware", "Task", "injected"]
+__all__ = ["App", "CallNext", "HandlerOptions", "Hook", "Job", "JobFailed", "Middleware", "Task", "injected"]
 
 log = library_log(__name__)
 
@@ -91,6 +94,7 @@ _SetupStep: TypeAlias = Callable[[], Awaitable[bool]]
 """Returns False if it must be repeated, because a replica group is unavailable."""
 
 F = TypeVar("F", bound=Callable[..., object])
+H = TypeVar("H", bound=Hook)
 M = TypeVar("M", bound=Middleware)
 R = TypeVar("R", bound=Callable[..., AsyncIterator[object]])
 P = ParamSpec("P")
@@ -179,6 +183,7 @@ class App:
         self._shutdown_timeout = shutdown_timeout
         self._groups: dict[str, Group] = {}
         self._middleware: list[Middleware] = []
+        self._hooks: list[Hook] = []
         self._resources = Resources()
         self._tasks: list[Definition] = []
         self._runs: list[Run] = []
@@ -349,6 +354,26 @@ class App:
         self._middleware.append(function)
         return function
 
+    def hook(self, function: H) -> H:
+        """Register `function(message)`, which returns a context manager that wraps each call of a handler or task.
+
+        Unlike middleware, it is entered in the call's own thread or task, so it can set up what is local to that: a
+        database connection, a logging context, an error tracker's scope. It sees the handler's exception, but cannot
+        suppress it. An exception of its own fails the attempt. The hook that is registered first is the outermost.
+
+            @app.hook
+            @contextlib.contextmanager
+            def tag_logs(message):
+                with structlog.contextvars.bound_contextvars(job=message.id):
+                    yield
+        """
+        if is_async(function) or any(map(inspect.isasyncgenfunction, (function, inspect.unwrap(function)))):
+            raise BadRequest("a hook may run in a thread, so it cannot be async", advice="use @app.middleware")
+        if inspect.isgeneratorfunction(function):
+            raise BadRequest("a hook must return a context manager", advice="add @contextlib.contextmanager")
+        self._hooks.append(function)
+        return function
+
     def resource(self, function: R) -> R:
         """Register an async generator that sets up a resource, yields once, and tears it down.
 
@@ -409,8 +434,8 @@ class App:
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
             steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
-            await stack.enter_async_context(_set_up(steps))
-            host = Host(self._resources, self._middleware, workers, self._call_timed_job, self._on_exit)
+            await stack.enter_async_context(_set_up(client, steps))
+            host = Host(self._resources, self._middleware, self._hooks, workers, self._call_timed_job, self._on_exit)
             handlers: dict[str, tuple[CallNext, int]] = {}
             for name, group in self._groups.items():
                 filters = {topic: handler.filter for topic, handler in group.handlers.items()}
@@ -454,7 +479,7 @@ class App:
             client.instance.loop.require_current()
             steps = [task.topic_in(client).declare for task in self._tasks]
             jobs = RelayedJobs(self._tasks, client)
-            async with _set_up(steps), running_relay(client, os.fspath(database), jobs) as relay:
+            async with _set_up(client, steps), running_relay(client, os.fspath(database), jobs) as relay:
                 yield relay
 
     @asynccontextmanager
@@ -630,9 +655,11 @@ def _check_group(topic: str, name: str, group: Group) -> None:
 
 
 @asynccontextmanager
-async def _set_up(steps: Sequence[_SetupStep]) -> AsyncIterator[None]:
+async def _set_up(client: Client, steps: Sequence[_SetupStep]) -> AsyncIterator[None]:
     """Run the steps. During the block, repeat those that a replica group has missed, until it is back."""
-    unfinished = [step for step in steps if not await step()]
+    if steps:
+        await client.instance.namesrv.route(DEFAULT_TOPIC)  # a wrong address is no outage to wait for
+    unfinished = [step for step in steps if not await through_outage(client.instance, step)]
     async with open_background() as tasks:
         for step in unfinished:
             tasks.start_soon(_finish_setup, step)

@@ -29,7 +29,7 @@ from broker.metadata import legacy
 from broker.metadata.holds import HOLDS
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import LEVEL_7, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
+from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
 from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
 from broker.topics.chained import ChainedQueue
@@ -46,6 +46,8 @@ __all__ = ["Change", "Cursor", "Cursors", "LeaseCount", "LeaseOf"]
 
 LeaseOf: TypeAlias = Callable[[int], Lease | None]
 
+SUSPECT_AT: Final = 2
+"""The number of crashes that make a suspect. One is an ordinary event, and must cost no concurrency."""
 ADOPT_MAX: Final = 1_024
 """The maximum number of messages in one queue that are adopted but not copied yet."""
 _NO_LEASES: Final = LeaseTable(0)
@@ -133,6 +135,11 @@ class Cursors(Component):
     def has_states(self) -> bool:
         """Whether the log stores a lease's state. Otherwise `FETCHED` and `FAILED` are stored as `STARTED`."""
         return self._admission.view.tables.settings.feature_level >= LEVEL_7
+
+    @property
+    def counts_crashes(self) -> bool:
+        """Whether the log stores a lease's crashes. Otherwise the first makes a suspect."""
+        return self._admission.view.tables.settings.feature_level >= LEVEL_8
 
     def log_time(self) -> int:
         """Return the time that orders pops and resets."""
@@ -559,6 +566,7 @@ class Cursor:
                     lease,
                     failures=failures.get(offset, 0),
                     suspect=known.suspect,
+                    crashes=known.crashes,
                     lite_topic=known.lite_topic,
                 )
             elif offset in failures:
@@ -689,13 +697,14 @@ class Cursor:
     def abandon(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
         """Undo `start`, so that the message becomes a suspect at `until_ms`. Return False if the delivery has ended."""
         if (lease := self._held(pop_ms, offset)) is not None:
-            self._change(change, {offset: replace(lease, state=LeaseState.FETCHED, until_ms=until_ms)})
+            crashes = max(lease.crashes, SUSPECT_AT - 1) if self._all.counts_crashes else 0
+            self._change(change, {offset: replace(lease, state=LeaseState.FETCHED, until_ms=until_ms, crashes=crashes)})
         return lease is not None
 
     def fail(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
         """End a delivery as a failed attempt, to be retried at `until_ms`. Return False if there was no delivery."""
         if (lease := self._held(pop_ms, offset)) is not None:
-            failed = replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False)
+            failed = replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False, crashes=0)
             self._change(change, {offset: failed})
         return offset < self.next
 
@@ -751,10 +760,16 @@ class Cursor:
             if (lease := leases.lease(offset)) is not None:
                 ready[offset] = replace(_ready(lease), failures=lease.failures + failed)
                 if lease.state is LeaseState.FETCHED:
-                    ready[offset] = replace(ready[offset], suspect=True)
+                    ready[offset] = self._after_crash(ready[offset])
         self._change(change, ready)
         if failed:
             change.ops += self._failure_rows({offset: lease.failures for offset, lease in ready.items()})
+
+    def _after_crash(self, lease: Lease) -> Lease:
+        if not self._all.counts_crashes:
+            return replace(lease, suspect=True)
+        crashes = lease.crashes + 1
+        return replace(lease, crashes=crashes, suspect=lease.suspect or crashes >= SUSPECT_AT)
 
     def unblock(self, change: Change, offsets: Iterable[int]) -> None:
         """Make the ordered messages ready that waited behind the first, and so cannot have started."""
@@ -809,6 +824,8 @@ class Cursor:
                 return []  # the group starts again at its offset, which keeps the order
             return legacy.rebuild_ops(self.gid, self.key, leases)
         by_offset = {offset: lease for lease, offsets in leases.rows() for offset in offsets}
+        if not self._all.counts_crashes:
+            by_offset = {offset: replace(lease, crashes=0) for offset, lease in by_offset.items()}
         return [*LeasePut.grouped(self.gid, self.key, leases.next, by_offset)]
 
     def forget_ops(self) -> list[Op]:

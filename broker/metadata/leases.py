@@ -3,7 +3,7 @@
     STARTED ─── timeout: one attempt ──────────────┐
     FAILED ──── its delay ends: one attempt ───────┼──► READY, a copy in a retry topic, or a dead letter
     RELEASED ── its delay ends ────────────────────┤
-    FETCHED ─── timeout: it becomes a suspect ─────┘
+    FETCHED ─── timeout: one crash ────────────────┘
 
 An acknowledgement removes the lease in any state. `broker.consuming.cursor` makes all of these changes.
 
@@ -53,7 +53,7 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     failures: Natural = 0
     """The attempts that failed while the message stayed in this queue, which its record does not count."""
     suspect: bool = False
-    """Whether a consumer went silent with this message, which may therefore be what killed it."""
+    """Whether it has met so many crashes that it may be what kills its consumers."""
     ordered: bool = False
     """Whether the queue delivers nothing else until this message is finished or ready."""
     request: str = ""
@@ -62,6 +62,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     """A hash of the message's lite topic, or 0 if it is not recorded (`broker.consuming.lite.unreadable`)."""
     keyed: bool = False
     """Whether an ordered lease holds up only the messages with its order key (`broker.consuming.pop.keys`)."""
+    crashes: Natural = 0
+    """How many consumers have gone silent with it since its last failure. Counted from feature level 8 on."""
 
     @property
     def is_in_batch(self) -> bool:
@@ -84,6 +86,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def fields(self) -> list[Raw]:
         fields = [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
+        if self.crashes:
+            return [*fields, self.lite_topic, self.keyed, self.crashes]
         if self.keyed:
             return [*fields, self.lite_topic, True]
         return [*fields, self.lite_topic] if self.lite_topic else fields

@@ -55,6 +55,7 @@ __all__ = [
     "LEVEL_5",
     "LEVEL_6",
     "LEVEL_7",
+    "LEVEL_8",
     "LEVEL_OF",
     "TRIM_LEVEL",
     "Compacted",
@@ -554,6 +555,8 @@ LEVEL_6 = 6
 """Set by the first parent of lite topics, whose waiting messages an older leader would move to a retry topic."""
 LEVEL_7 = 7
 """Set as soon as every replica supports it, unless `maxFeatureLevel` holds one of them back."""
+LEVEL_8 = 8
+"""Likewise."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),

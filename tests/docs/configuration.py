@@ -136,7 +136,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "extensions": "the installed [extensions](extensions.md) to enable, in the order in which they are called",
         "notifyConsumerIdsChangedEnable": "notify consumers when members join or leave; otherwise they find out by polling",
         "useServerSideResetOffset": "if false, an offset reset is sent to each member, and fails if there is none",
-        "maxFeatureLevel": "6 keeps the replica group from rising to [feature level](upgrade.md#feature-levels) 7, so that you can roll back to 0.3",
+        "maxFeatureLevel": "the highest [feature level](upgrade.md#feature-levels) to which the replica group rises. 7 lets you roll back to 0.4, and 6 to 0.3",
         "storeReplyMessageEnable": "also store replies, after passing them to the requester",
         "traceTopicEnable": "create the topic that clients write traces to",
         "msgTraceTopicName": "the name of the trace topic",

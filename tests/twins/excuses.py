@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from tests.twins import events
 from tests.twins.case import KEYS, KEYS_MOVE_AFTER_S, ROUTES_SETTLE_S, WORK, Case
-from tests.twins.journal import Occurrence, Run
+from tests.twins.journal import Job, Occurrence, Run
 from tests.twins.program import ATTEMPTS
 from tests.twins.waiting_time import waited_s
 from trimq.app import SETUP_RETRY_S
@@ -71,6 +71,25 @@ def waited_too_long_s(case: Case) -> float:
 @excuse(("waited",), "tasks.md", "the seconds until a job runs again if its worker has died, or a failover kept it")
 def length_of_the_events(case: Case) -> bool:
     return waited_too_long_s(case) <= 0
+
+
+@excuse(("waited",), "retries.md", "The suspects of a process run one at a time")
+def suspects_take_turns(case: Case) -> bool:
+    """A job waits for the other suspects if it is one, and otherwise for those that are in their last attempt."""
+    entry, crashes_of_a_suspect = case.difference.entry, 2 if case.program.layout.level >= 8 else 1
+    crashes = [at for _, at in case.journal.kills] + [each.start for each in case.happened(events.StallWorker)]
+    crashes += [each.start for each in case.happened(events.Outage) if each.step.seconds >= LEASE_S / 3]
+
+    def is_suspect(job: Job, at: float) -> bool:
+        return sum(job.created <= crash < at for crash in crashes) >= crashes_of_a_suspect
+
+    runs = [run for run in case.journal.runs if run.job is not case.job and run.overlaps(entry.start, entry.end)]
+    turns = [run for run in runs if is_suspect(run.job, run.start)]
+    if not is_suspect(case.job, entry.end):
+        turns = [run for run in turns if run.attempt == ATTEMPTS]
+    lasts = [run for run in turns if run.attempt == ATTEMPTS]
+    drained = [run for run in runs if any(abs(last.start - run.end) < 1 for last in lasts)]
+    return waited_too_long_s(case) <= sum(run.end - run.start for run in (*turns, *drained))
 
 
 @excuse(("slow stop",), "consuming.md", "retry a message's outcome until five minutes after")

@@ -7,15 +7,11 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import product
 
-from tests.twins.actions import ACTIONS, MoveQueue, Send, SendTwice, SetQuotas, Wait
-from tests.twins.events import EVENTS, Promote, RaiseLevel
+from tests.twins.actions import ACTIONS, MoveQueue, Send, Wait
+from tests.twins.events import EVENTS, Promote
 from tests.twins.program import Layout, Part, Program, Service, Step
 
-CANNOT_MEET = {
-    (SendTwice, RaiseLevel),  # idempotency keys and quotas need the level
-    (SetQuotas, RaiseLevel),
-    (MoveQueue, Promote),  # logical queues need Raft
-}
+CANNOT_MEET = {(MoveQueue, Promote)}  # logical queues need Raft
 PAIRS = [pair for pair in product(ACTIONS, EVENTS) if pair not in CANNOT_MEET]
 random.Random("pairs").shuffle(PAIRS)
 

@@ -13,7 +13,6 @@ from broker.consuming.recovered_ends import RETURN_S
 from tests.twins import actions, events
 from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
 from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
-from tests.twins.program import ATTEMPTS
 from tests.twins.trouble import CALM_WAIT_MAX_S
 
 
@@ -37,49 +36,6 @@ def known(redesign: str, fields: tuple[str, ...]) -> Callable[[Callable[[Case], 
 
 def known_as(case: Case) -> str | None:
     return next((str(each) for each in KNOWN if case.field in each.fields and each.applies(case)), None)
-
-
-# One runner
-
-
-@known("runner", ("waited",))
-def suspects_run_in_single_file(case: Case) -> bool:
-    entry = case.difference.entry
-    crashes = [at for _, at in case.journal.kills] + [each.start for each in case.happened(events.StallWorker)]
-    crashes += [each.start for each in case.happened(events.Outage) if each.step.seconds >= 20]
-    first_crash = min(crashes, default=entry.end)
-    others = [run for run in case.journal.runs if run.job is not case.job and run.job.topic == case.job.topic]
-    work_s = sum(
-        run.end - run.start for run in others if first_crash < run.start and run.overlaps(entry.start, entry.end)
-    )
-    return waited_too_long_s(case) <= work_s
-
-
-@known("runner", WORK)
-def crash_of_another_service_makes_a_dead_letter(case: Case) -> bool:
-    poisons = [job for job in case.journal.jobs.values() if job.is_intruder and job.topic != case.job.topic]
-    deaths = {(run.host, round(run.end, 2)) for job in poisons for run in job.runs}
-    return sum((run.host, round(run.end, 2)) in deaths for run in case.job.runs) >= 2
-
-
-@known("runner", ("failed start",))
-def consumer_cannot_open_in_a_short_outage(case: Case) -> object:
-    return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
-
-
-@known("runner", WORK)
-def outage_fails_the_attempt_whose_output_it_delays(case: Case) -> bool:
-    """The handler has finished, but its result for `to=` could not be sent."""
-    job = case.job
-    if job.service.is_task or not job.service.has_output:
-        return False
-    obstacles = [*case.outages(), *case.met(events.StallWorker)]
-    finished = [run for run in job.runs if run.outcome == "finished"]
-    delayed = [run for run in finished if any(each.overlaps(run.end - 0.1, run.end + 0.1) for each in obstacles)]
-    calm, disturbed = case.values()
-    more = disturbed - calm if case.field == "finished" else len(disturbed) - len(calm)
-    is_used_up = any(run.attempt == ATTEMPTS for run in delayed)
-    return 0 < more <= len(delayed) or (is_used_up and case.field in ("output", "dead letters"))
 
 
 # What became of a job

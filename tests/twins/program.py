@@ -45,7 +45,7 @@ class Layout(Part):
     replication: str = one_of("single", "single", "raft", "raft", "sync")
     groups: int = one_of(1, 2, 2, 2, 3, 3)
     accounts: bool = one_of(False, False, False, True)
-    level: int = one_of(LEVEL, *[LEVEL] * 12, LEVEL - 1)
+    level: int = one_of(LEVEL, *[LEVEL] * 12, 7, 6)
 
 
 TASKS = ("task", "ordered task", "priority task")

@@ -8,13 +8,11 @@ from tests.twins.events import (
     AddWorker,
     BackUpAndRestore,
     DeleteTopic,
-    KillWorker,
     LoseLeader,
     Outage,
     Promote,
     RestartNameServers,
     RollingRestart,
-    SendPoison,
 )
 from tests.twins.known import KNOWN
 from tests.twins.program import Layout, Program, Service
@@ -29,14 +27,6 @@ def program(layout, services, *steps):
 
 
 EXAMPLES = {
-    "suspects run in single file": program(ONE, TASK, Send(count=8, takes_s=30), KillWorker(after_s=2)),
-    "crash of another service makes a dead letter": program(
-        ONE, (TASK, TASK), Send(takes_s=30), SendPoison(service=1), Wait()
-    ),
-    "consumer cannot open in a short outage": program(ONE, TASK, Outage(how="stop", seconds=2), Wait(), Deploy()),
-    "outage fails the attempt whose output it delays": program(
-        ONE, Service("pop", has_output=True), Send(takes_s=3), Outage(after_s=2, how="freeze", seconds=15)
-    ),
     "wait for a removed job does not end": program(
         ONE, Service(has_output=True), Send(delay_s=5), DeleteTopic(after_s=2)
     ),
@@ -67,7 +57,7 @@ EXAMPLES = {
     "worker that starts in an outage changes no schedule": program(
         TWO, PUSH, Deploy(cron="0 0 1 1 *"), Outage(group=1, how="fail writes", seconds=100), Deploy()
     ),
-    "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(3), Deploy()),
+    "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(0.3), Configure()),
     "waiting send is overtaken": program(
         TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
     ),

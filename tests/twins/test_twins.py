@@ -7,7 +7,7 @@ import pytest
 from tests.support.seeds import tiered
 from tests.twins import planted
 from tests.twins.actions import Deploy, MoveQueue, Redrive, Send, SendTwice, Wait
-from tests.twins.events import LoseLeader, Outage, Promote, ResetConnections, RollingRestart
+from tests.twins.events import KillWorker, LoseLeader, Outage, Promote, ResetConnections, RollingRestart, SendPoison
 from tests.twins.excuses import EXCUSES
 from tests.twins.generator import draw_program, shrink
 from tests.twins.program import Layout, Program, Service
@@ -17,6 +17,18 @@ from tests.twins.verdict import judge
 DOCS = Path(__file__).parents[2] / "docs"
 
 REGRESSIONS = {
+    "one crash costs no concurrency": Program(
+        Layout(), (Service(),), (Send(count=8, takes_s=30), KillWorker(after_s=2))
+    ),
+    "the crashes of another service make no dead letter": Program(
+        Layout(), (Service(), Service()), (Send(takes_s=30), SendPoison(service=1), Wait())
+    ),
+    "a worker starts in a short outage": Program(
+        Layout(), (Service(), Service("lite", in_app=False)), (Outage(how="stop", seconds=2), Wait(), Deploy())
+    ),
+    "an outage does not fail the attempt whose output it delays": Program(
+        Layout(), (Service("pop", has_output=True),), (Send(takes_s=3), Outage(after_s=2, how="freeze", seconds=15))
+    ),
     "another process gets a result after a failover": Program(
         Layout("raft"), (Service(has_output=True),), (Send(), Wait(), LoseLeader())
     ),

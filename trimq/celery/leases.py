@@ -174,7 +174,10 @@ class Leases(shared.Leases[Lease]):
     async def _deliver_suspects(self) -> None:
         isolation = self.engine.isolation
         while True:
-            await self.engine.take()
+            try:
+                await self.engine.take()
+            except StopAsyncIteration:
+                return
             suspect = isolation.turn
             assert isinstance(suspect, Lease), "only suspects wait"
             suspect.entered()

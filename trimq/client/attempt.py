@@ -219,6 +219,9 @@ class Attempt(Delivery):
         tried = anyio.Event()
         self.engine.runner.settle(self, message)
         self.engine.spawn(self._report, message, error, tried)
+        if self.engine.has_left:
+            self.engine.end(self)
+            tried.set()
         return tried
 
     async def repeat(self, message: Received, error: TrimqError) -> None:

@@ -105,8 +105,8 @@ async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimit
     def call() -> list[R]:
         try:
             return [function()]
-        except GeneratorExit as error:  # asyncio would close the waiting task's coroutine with it
-            raise RuntimeError("the function raised GeneratorExit") from error
+        except (GeneratorExit, KeyboardInterrupt) as error:  # no signal reaches a thread. asyncio would end the waiter
+            raise RuntimeError(f"the function raised {type(error).__name__}") from error
 
     try:
         (result,) = await anyio.to_thread.run_sync(call, limiter=threads, abandon_on_cancel=abandon)

@@ -247,6 +247,8 @@ class Instance:
         self.links = Links(remoting, client_id, self._introduce)
         self._is_trimq: dict[str, bool] = {}
         """For each replica group that has responded, whether its brokers are trimq's."""
+        self.on_new_link: list[Callable[[str], None]] = []
+        """Called with a replica group, whose notices may have been lost while there was no link."""
         self._producers: dict[str, int] = {}
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
@@ -444,6 +446,8 @@ class Instance:
         for view in self.routes.groups:
             if link.addr in view.all_addresses:
                 self._is_trimq[view.name] = link.is_trimq
+                for listener in self.on_new_link:
+                    listener(view.name)
                 if self._producers or self._consumers:
                     heartbeat = self._heartbeat()
                     heartbeat.opaque = link.channel.next_opaque()

@@ -7,7 +7,7 @@ and stores their outcomes (`attempt.py`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Final, Generic, TypeVar
@@ -39,7 +39,7 @@ class Engine(Generic[A]):
     """The running part of one consumer.
 
     Args:
-        spawn: Starts a background task of the consumer, as `start_soon` does.
+        start_soon: Starts a background task of the consumer.
         on_rest: Called whenever `demand` ends.
     """
 
@@ -47,12 +47,11 @@ class Engine(Generic[A]):
         self,
         instance: Instance,
         options: ConsumerOptions,
-        spawn: Callable[..., object],
+        start_soon: Callable[..., object],
         on_rest: Callable[[], None] = lambda: None,
     ) -> None:
         self.instance = instance
         self.group = options.group
-        self.spawn = spawn
         self.now = instance.loop.now
         self.isolation = instance.isolation
         self.runner: Runner[A, Received] = Runner(self.isolation, self._wake)
@@ -61,7 +60,7 @@ class Engine(Generic[A]):
         """Set while a task waits for a message, for fetching on demand. It is replaced when the last one leaves."""
         self.is_stopped = False
         self.has_left = False
-        """Whether the consumer's background tasks may have ended."""
+        """Whether the consumer has closed, or its background tasks have ended."""
         self.is_watched = False
         """Whether a task is in `until`, so that `notify` must be called."""
         self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
@@ -69,6 +68,21 @@ class Engine(Generic[A]):
         self._low_water = 0
         self._takers: deque[Waitable] = deque()
         self._changed = anyio.Event()
+        self._start_soon = start_soon
+        self._until_left = anyio.CancelScope()
+        start_soon(self._end_with_the_background)
+
+    def spawn(self, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Start a background task, unless the consumer has closed."""
+        if not self.has_left:
+            self._start_soon(work, *arguments)
+
+    async def _end_with_the_background(self) -> None:
+        try:
+            with self._until_left:
+                await anyio.sleep_forever()
+        finally:
+            self.leave()
 
     # Taking
 
@@ -250,7 +264,9 @@ class Engine(Generic[A]):
     def leave(self) -> None:
         """Note that the consumer has closed. The application may still settle the messages that it has."""
         self.has_left = True
+        self.stop()
         self.runner.close()
+        self._until_left.cancel()
 
     @property
     def is_busy(self) -> bool:

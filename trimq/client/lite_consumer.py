@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.model import Filter, Position, Received, Start, to_ms
 from trimq.client.options import LiteOptions, PopOptions
+from trimq.client.outages import through_outage
 from trimq.client.polling import readable_groups
 from trimq.client.pop_api import PopApi
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
@@ -284,12 +285,21 @@ class LiteConsumer(PopConsumer):
 
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)
-        if await self._instance.routes.refresh(self._parent) is None:
-            await self._instance.namesrv.require_all(self._parent)
+        route = await self._instance.routes.refresh(self._parent)
+        if route is None and not await through_outage(self._instance, self._has_parent):
             raise NoRoute(
                 f"topic {self._parent!r} does not exist", advice="create it with create_topic(name, lite=True)"
             )
-        await self.subscribe(*self._initial)
+        await through_outage(self._instance, partial(self.subscribe, *self._initial))
+
+    async def _has_parent(self) -> bool:
+        """Raises `NoRoute` if a replica group that is down may have it."""
+        if await self._instance.routes.refresh(self._parent) is not None:
+            return True
+        await self._instance.namesrv.require_all(self._parent)
+        if not (await self._instance.namesrv.cluster()).brokerAddrTable:  # as after the name server's restart
+            raise NoRoute("no brokers are registered")
+        return await self._instance.routes.refresh(self._parent) is not None  # one may have returned meanwhile
 
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
         if anyio.current_time() >= self._synced.get(group, -SYNC_S) + SYNC_S:

@@ -145,7 +145,7 @@ class PopConsumer:
             for lease in reversed(leases):
                 if lease.state is RUNNING:
                     self._engine.runner.put_back(lease)
-            if self._engine.is_stopped and not self._engine.has_left:
+            if self._engine.is_stopped:
                 self._leases.withdraw()
             raise
         for lease in leases:
@@ -520,5 +520,4 @@ async def open_pop_consumer(
                 instance.remove_consumer(consumer)
                 stop_responding()
         finally:
-            consumer._engine.leave()
             consumer._forget_topics()

@@ -334,6 +334,12 @@ class PushConsumer:
         for reader in readers:
             reader.start_probing()
 
+    def _reconnected(self, replica_group: str) -> None:
+        """A reader that is waiting for capacity would not learn that its topic was deleted, or its group paused."""
+        for queue, reader in self._assignment.readers.items():
+            if reader.process and self._instance.routes.owner(queue) == replica_group:
+                reader.start_probing()
+
     def _route_changed(self, topic: str) -> None:
         if topic in self._assignment.topics:
             self._assignment.rebalance_soon()
@@ -410,6 +416,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             instance.add_consumer(consumer)
             stop_watching = instance.routes.watch(consumer._route_changed)
             stop_responding = instance.feature(AdminRequests).add(consumer)
+            instance.on_new_link.append(consumer._reconnected)
             try:
                 if options.strict_filter:
                     require_no_conflict(options.group, await instance.heartbeat_all(options.group))
@@ -427,8 +434,8 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             finally:
                 if not consumer._engine.has_left:  # an app's consumers leave together
                     await consumer._leave()
+                instance.on_new_link.remove(consumer._reconnected)
                 stop_watching()
                 stop_responding()
         finally:
-            consumer._engine.leave()
             assignment.forget_topics()

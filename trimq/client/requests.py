@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import NamedTuple
 
 import anyio
@@ -20,6 +21,7 @@ from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, pack_body, prepare_store
 from trimq.client.mistakes import similar_topic
 from trimq.client.model import Filter, Position, Queue, Received, Sql, Start, Timed, from_ms, to_ms
 from trimq.client.options import ProducerOptions
+from trimq.client.outages import through_outage
 from trimq.client.routes import DEFAULT_TOPIC, GroupRoute, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
@@ -247,7 +249,7 @@ class BrokerApi:
         """
         found = route = await self._instance.routes.refresh(topic)
         if route is None and create and not await self._instance.routes.may_be_down(topic):  # else it waits for it
-            route = await self.create_missing(topic)
+            route = await through_outage(self._instance, partial(self.create_missing, topic))
         if route is not None and isinstance(wanted, Sql):
             await self.check_filter(consumer_group, route.groups[0].name, topic, wanted)
         return found

@@ -14,18 +14,22 @@ from typing import Any, TypeAlias, cast
 import anyio
 import sniffio
 
-from trimq.client.attempt import attempt_of
+from trimq.client.attempt import LATE_OUTCOME_S, attempt_of
 from trimq.client.callbacks import call_in_thread
+from trimq.client.client import Client
 from trimq.client.engine import CLOSE_GRACE_S
 from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import Filter, Received, raise_if_outcome
+from trimq.client.model import Filter, Message, Received, raise_if_outcome
+from trimq.client.outages import through_outage
 from trimq.client.request_reply import refuse_late_retry
+from trimq.client.time_limit import lift_time_limit
 from trimq.client.unawaited import Calls, call_checked, noting, recording, require_awaited
 from trimq.message.names import DLQ_PREFIX
 from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
 from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskWorker
+from trimq.tasks.hooks import Hook, await_in_hooks, call_in_hooks
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
 from trimq.tasks.running import Run, thread_calls
@@ -69,6 +73,7 @@ class Host:
 
     resources: Resources
     middleware: Sequence[Middleware]
+    hooks: Sequence[Hook]
     workers: Mapping[Definition, TaskWorker]
     call_timed_job: _InThread
     on_exit: Callable[[SystemExit], None] | None
@@ -78,6 +83,7 @@ class Host:
 def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host) -> CallNext:
     """Return the consumer group's handler, which dispatches each message to the function for its topic."""
     supply = partial(host.resources.get, opened=run.resources)
+    hooks = tuple(host.hooks)
     has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
     under_trio = sniffio.current_async_library() == "trio"
     is_task = any(handler.task for handler in group.handlers.values())
@@ -94,8 +100,10 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
         function = group.handlers[topic].function
         arguments, named = readers[topic].read(message, supply)
         if not is_async[topic]:
-            call = partial(_call_plain, partial(function, *arguments, **named), in_thread, cleanup_s)
+            call = partial(_call_plain, partial(function, *arguments, **named), message, hooks, in_thread, cleanup_s)
             return raise_if_outcome(await call_checked(partial(_let_finish, call), message))
+        if hooks:
+            return await await_in_hooks(hooks, message, partial(_call_async, partial(function, *arguments, **named)))
         result = await cast("Awaitable[object]", function(*arguments, **named))
         return raise_if_outcome(await result if inspect.iscoroutine(result) else result)
 
@@ -113,6 +121,10 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
                 raise
             host.on_exit(exiting)  # if it left this task, asyncio would stop without ending its threads
             raise RuntimeError("the handler called sys.exit()") from exiting
+        except KeyboardInterrupt as interrupt:
+            if host.on_exit is None:  # it may be Ctrl-C. An application that has the process handles that itself
+                raise
+            raise RuntimeError("the handler raised KeyboardInterrupt") from interrupt
         except Exception as error:
             if under_trio and needs_asyncio(error):
                 raise RuntimeError(
@@ -128,7 +140,7 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
         if handler.task is not None:
             await host.workers[handler.task].store_result(message, result)
         elif result is not None and handler.to is not None:
-            await run.client.send(handler.to, result)
+            await _send_output(run.client, message, Message.of(handler.to, result))
 
     async def handle_in_scope(message: Received) -> None:
         with anyio.CancelScope() as scope:  # no generator's context manager: that would alter a frozen exception
@@ -165,6 +177,12 @@ def _declared_topic(group: Group, message: Received) -> str:
     raise LookupError(f"the consumer group has no handler for topic {message.topic!r}")
 
 
+async def _send_output(client: Client, message: Received, output: Message) -> None:
+    """The handler's work is done, so an outage must not fail its attempt. The same `Message` is stored once."""
+    lift_time_limit(message)
+    await through_outage(client.instance, partial(client._sender.send, output), LATE_OUTCOME_S)
+
+
 async def _let_finish(call: Callable[[], Awaitable[object]]) -> object:
     """If a thread ends after its cancellation, its work is done. So its middleware and its result get some time."""
     scope = _message_scope.get() or anyio.CancelScope()
@@ -192,15 +210,27 @@ async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received
     return await run_apart(partial(call, message), cleanup_s)
 
 
-async def _call_plain(handler: Callable[[], object], in_thread: _InThread, cleanup_s: float | None) -> object:
+async def _call_async(handler: Callable[[], object]) -> object:
+    result = await cast("Awaitable[object]", handler())
+    return raise_if_outcome(await result if inspect.iscoroutine(result) else result)
+
+
+async def _call_plain(
+    handler: Callable[[], object],
+    message: Received,
+    hooks: Sequence[Hook],
+    in_thread: _InThread,
+    cleanup_s: float | None,
+) -> object:
     def call() -> object:
         thread_calls.set(calls)  # in the thread's copy of the context
-        return handler()
+        return call_in_hooks(hooks, message, lambda: raise_if_outcome(handler()))
 
     calls: Calls = []
     result = await in_thread(call)
     if inspect.isawaitable(result):  # as from a plain decorator around an async function
-        pending = result
-        result = await (pending if cleanup_s is None else run_apart(lambda: pending, cleanup_s))
+        awaitable = result
+        pending = partial(await_in_hooks, hooks, message, lambda: awaitable)
+        result = await (pending() if cleanup_s is None else run_apart(pending, cleanup_s))
     require_awaited(calls, result, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result

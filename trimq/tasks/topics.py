@@ -12,8 +12,8 @@ import anyio
 
 from trimq.client.client import Client
 from trimq.client.model import Message
-from trimq.client.timing import Backoff, deadline_for
-from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError
+from trimq.client.outages import through_outage
+from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
 from trimq.wire.codes import RequestCode
@@ -61,24 +61,11 @@ class DeclaredTopic:
             if self._failure is not earlier and self._failure is not None:
                 raise self._failure
             try:
-                await self._declare_patiently()
+                await through_outage(self._client.instance, self.declare)
             except TrimqError as error:
                 if anyio.current_effective_deadline() == inf:  # otherwise this caller's own limit may be the cause
                     self._failure = error
                 raise
-
-    async def _declare_patiently(self) -> None:
-        """Wait for a restart of the servers for as long as a send does."""
-        instance = self._client.instance
-        deadline, backoff = deadline_for(instance.default_timeout), Backoff(instance.rng)
-        while True:
-            try:
-                await self.declare()
-                return
-            except (NoRoute, Disconnected):
-                if anyio.current_time() + (pause_s := backoff.next_s()) >= deadline:
-                    raise
-            await anyio.sleep(pause_s)
 
     def doubt(self) -> None:
         """Make the next `prepare` check the topic again, since it may have been deleted."""

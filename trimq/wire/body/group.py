@@ -51,6 +51,7 @@ FEATURES: Final = (
     "level-6",
     "level-7",
     CANCEL_POP,
+    "level-8",
 )
 """The features of this release.
 
@@ -58,7 +59,7 @@ The first four are CBOR headers; numbered sends (`pid pe ps pf`) and response co
 and, for a broker, accounts in its log.
 """
 
-FEATURE_OF_LEVEL: Final = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6", 7: "level-7"}
+FEATURE_OF_LEVEL: Final = {2: "accounts", **{level: f"level-{level}" for level in range(3, 9)}}
 """The feature by which a broker declares support for each feature level."""
 
 

@@ -1,0 +1,299 @@
+"""Every kind of consumer meets every interruption, and opens in every state of the cluster."""
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import wraps
+from inspect import Parameter, Signature, signature
+from math import inf
+
+import pytest
+import trio
+
+from tests.client.helpers.jobs import ADMIN
+from tests.client.helpers.kinds import ATTEMPTS, KINDS, Service, taking
+from trimq import Retry, Start, Suspend
+from trimq.errors import TrimqError
+from trimq.sim import SimSettings, run_simulation
+
+SETTINGS = SimSettings(nodes=1, beat_ms=500, election_ms=2_000, broker=ADMIN)
+SIX = range(6)
+ONCE = dict.fromkeys(SIX, 1)
+
+
+def for_every_kind(where=lambda kind: True):
+    """Run a test with a `Service` of each kind. Its further parameters are fixtures."""
+
+    def decorate(test):
+        @wraps(test)
+        def run(kind, **fixtures):
+            async def scenario(sim):
+                async with sim.client() as mq:
+                    service = Service(sim, mq, KINDS[kind])
+                    await service.create()
+                    await test(service, **fixtures)
+
+            run_simulation(scenario, seed=1, settings=SETTINGS, limit_s=inf)
+
+        _, *fixtures = signature(test).parameters.values()
+        run.__signature__ = Signature([Parameter("kind", Parameter.POSITIONAL_OR_KEYWORD), *fixtures])
+        del run.__wrapped__
+        return pytest.mark.parametrize("kind", [name for name, kind in KINDS.items() if where(kind)])(run)
+
+    return decorate
+
+
+def has_position(kind):
+    return kind.has_position
+
+
+# What a handler does
+
+
+@for_every_kind()
+async def test_a_failure_is_retried_until_it_is_a_dead_letter(service):
+    async def work(number, message):
+        if number == 0:
+            raise RuntimeError("declined")
+
+    service.work = work
+    await service.send([0, 1], key="a")
+    await service.start()
+    await trio.sleep(10)
+    assert (service.attempts(0), service.attempts(1), await service.dead_letters()) == ([1, 2, 3], [1], [0])
+    assert (service.runs[-1].number == 1) == service.kind.is_ordered
+
+
+@for_every_kind()
+async def test_a_suspension_uses_no_attempt(service):
+    async def work(number, message):
+        if len(service.runs) <= ATTEMPTS:
+            raise Suspend(after=timedelta(seconds=2))
+
+    service.work = work
+    await service.send([0])
+    await service.start()
+    await service.until_finished([0], 10)
+    assert service.attempts(0) == [1] * (ATTEMPTS + 1)
+    assert service.runs[-1].at - service.runs[0].at >= 2 * ATTEMPTS
+
+
+@for_every_kind()
+async def test_a_delay_is_honoured_or_its_cut_is_logged(service, caplog):
+    async def work(number, message):
+        raise Retry(after=timedelta(days=3))
+
+    service.work = work
+    await service.send([0])
+    await service.start()
+    await trio.sleep(10)
+    cuts = [record.delay_s for record in caplog.records if "delay was cut" in record.getMessage()]
+    assert service.attempts(0) == [1]
+    assert cuts == ([] if service.kind.retry_max_s == inf else [service.kind.retry_max_s])
+
+
+@for_every_kind()
+async def test_a_timeout_fails_the_attempt(service):
+    service.work = taking(inf, lambda number, message: (number, message.attempt) == (0, 1))
+    await service.send([0, 1], key="a")
+    await service.start(limit_s=2)
+    await service.until_finished([0, 1], 10)
+    assert (service.attempts(0), service.attempts(1)) == ([1, 2], [1])
+    assert list(service.finished) == ([0, 1] if service.kind.is_ordered else [1, 0])
+
+
+@for_every_kind(lambda kind: not kind.is_ordered)
+async def test_a_huge_concurrency_starts_only_the_handlers_that_are_needed(service):
+    await service.send(SIX)
+    await service.start(concurrency=10**9)
+    await service.until_finished(SIX, 2)
+
+
+# Interruptions
+
+
+@for_every_kind(has_position)
+async def test_a_stop_repeats_nothing(service):
+    await service.send(SIX)
+    worker = await service.start()
+    await trio.sleep(1.5)
+    await worker.stop()
+    assert 0 < len(service.finished) == len(service.runs) < 6
+    await service.start()
+    await service.until_finished(SIX, 8)
+    await trio.sleep(70)
+    assert service.finished == ONCE
+    assert {run.attempt for run in service.runs} == {1}
+
+
+@for_every_kind()
+async def test_a_handler_that_a_shutdown_cancels_runs_again_at_once_in_the_same_attempt(service):
+    service.work = taking(inf, lambda number, message: len(service.runs) == 1)
+    await service.send([0])
+    worker = await service.start()
+    await trio.sleep(1)
+    await worker.stop()
+    await service.start()
+    await service.until_finished([0], 3)
+    assert service.attempts(0) == [1, 1]
+
+
+@for_every_kind()
+async def test_nothing_starts_while_the_group_is_paused(service):
+    await service.send(SIX)
+    await service.start(concurrency=1)
+    await trio.sleep(1.5)
+    await service.mq.admin.update_group(service.topic, enabled=False)
+    await trio.sleep(0.2)
+    before = len(service.runs)
+    await trio.sleep(10)
+    assert len(service.runs) == before < 6
+    await service.mq.admin.update_group(service.topic, enabled=True)
+    await service.until_finished(SIX, 10)
+    assert service.finished == ONCE
+
+
+@for_every_kind(has_position)
+async def test_a_reset_repeats_everything_and_waits_for_the_running_handler_of_a_lane(service):
+    service.work = taking(3)
+    await service.send(range(3), key="a")
+    await service.start(concurrency=2 if service.kind.is_ordered else 1)
+    await trio.sleep(4)
+    await service.mq.admin.reset(service.topic, service.topic, to=Start.FIRST)
+    await trio.sleep(20)
+    assert [run.number for run in service.runs] == [0, 1, 0, 1, 2]
+    assert service.most_running == 1
+
+
+@for_every_kind(has_position)
+async def test_a_rebalance_repeats_nothing(service):
+    service.work = taking(3)
+    await service.send(SIX)
+    await service.start()
+    await trio.sleep(1)
+    await service.start()
+    await service.until_finished(SIX, 15)
+    await trio.sleep(70)
+    assert service.finished == ONCE
+
+
+@for_every_kind()
+async def test_an_outage_repeats_nothing(service):
+    async def work(number, message):
+        await trio.sleep(1)
+        if (number, message.attempt) == (0, 1):
+            raise RuntimeError("declined")
+
+    service.work = work
+    await service.send(SIX)
+    await service.start()
+    await trio.sleep(0.5)
+    (node,) = service.sim.nodes
+    await node.kill()
+    await trio.sleep(15)
+    await node.start()
+    await service.until_finished(SIX, 15)
+    await trio.sleep(70)
+    assert (service.finished, service.attempts(0)) == (ONCE, [1, 2])
+
+
+@for_every_kind()
+async def test_one_crash_costs_no_attempt_and_no_concurrency(service):
+    service.work = taking(5)
+    await service.send(SIX)
+    worker = await service.start(concurrency=6)
+    await trio.sleep(1)
+    await worker.kill()
+    before, service.most_running = service.most_running, 0
+    await service.start(concurrency=6)
+    await service.until_finished(SIX, 90)
+    assert service.most_running == before > 1
+    assert {run.attempt for run in service.runs} == {1}
+
+
+@pytest.mark.parametrize("other", ["task", "push"])
+@for_every_kind(has_position)
+async def test_only_a_message_that_kills_its_process_becomes_a_dead_letter(service, other):
+    """The harmless messages include those of another consumer, which meet every crash."""
+
+    async def kill(number, message):
+        await trio.sleep(2)
+        if number == 0:
+            await worker.kill()
+
+    @asynccontextmanager
+    async def both():
+        async with neighbour.worker(), service.worker():
+            yield
+
+    neighbour = Service(service.sim, service.mq, KINDS[other], "others")
+    service.work, neighbour.work = kill, taking(5)
+    await neighbour.create()
+    await neighbour.send([0])
+    await service.send([0, 1])
+    for _ in range(ATTEMPTS + 3):
+        worker = await service.sim.spawn(both)
+        await service.sim.until(lambda: not worker.up, 90)  # noqa: B023
+    assert worker.up
+    assert service.attempts(0) == [1, 1, *range(1, ATTEMPTS + 1)]
+    assert (await service.dead_letters(), await neighbour.dead_letters()) == ([0], [])
+    assert (list(service.finished), list(neighbour.finished)) == ([1], [0])
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@for_every_kind()
+async def test_the_backlog_of_a_deleted_topic_does_not_run(service, is_cut_off):
+    sim = service.sim
+    await service.send(range(60), key="a")
+    worker = await service.start(concurrency=1)
+    await trio.sleep(1.5)
+    if is_cut_off:
+        sim.net.partition(worker.ip, sim.nodes[0].ip)
+        sim.net.reset(worker.ip, sim.nodes[0].ip)
+    await service.mq.admin.delete_topic(service.topic)
+    await trio.sleep(5)
+    sim.net.heal()
+    await trio.sleep(10 * is_cut_off)
+    before = len(service.runs)
+    await trio.sleep(20)
+    assert len(service.runs) == before < 20
+
+
+# Opening
+
+
+@pytest.mark.parametrize("how", ["stop", "kill", "power"])
+@for_every_kind()
+async def test_it_opens_in_a_short_outage(service, how):
+    async def restart():
+        await trio.sleep(3)
+        await node.start()
+
+    await service.send([0])
+    (node,) = service.sim.nodes
+    await (node.stop() if how == "stop" else node.kill(power=how == "power"))
+    service.sim.nursery.start_soon(restart)
+    await service.start()
+    await service.until_finished([0], 30)
+
+
+@for_every_kind()
+async def test_it_opens_while_the_name_server_knows_nothing(service):
+    await service.send([0])
+    await service.sim.restart_name_server()
+    await service.start()
+    await service.until_finished([0], 30)
+
+
+@for_every_kind()
+async def test_it_opens_in_a_long_outage_unless_it_must_store_something(service):
+    await service.send([0])
+    (node,) = service.sim.nodes
+    await node.stop()
+    if service.kind.stores_at_start:
+        with trio.fail_after(25), pytest.raises(TrimqError):
+            await service.start()
+        return
+    await service.start()
+    await trio.sleep(30)
+    await node.start()
+    await service.until_finished([0], 40)
