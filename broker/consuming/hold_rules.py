@@ -9,7 +9,7 @@
   Only the leader that has seen the release or refusal can tell.
 
 The first crash puts the queue's messages on probation. A crash on probation makes suspects of those in the window, and
-a crash while a suspect runs counts as an attempt of that message. `trimq.client.crash_guard` is the consumer's side.
+a crash while a suspect runs counts as an attempt of that message. `trimq.client.probation` is the consumer's side.
 """
 
 from __future__ import annotations

@@ -251,7 +251,7 @@ class QueueHolds(Component):
             ops.append(HOLDS.put(place, decision.hold))
         if decision.crashed and facts.hold is not None and facts.hold.progress.running is not None:
             log.warning(
-                "a consumer died while it processed only this message, which has used an attempt",
+                "a consumer died while it processed this message, which has used an attempt",
                 extra={
                     "group": body.consumerGroup,
                     "topic": change.mq.topic,

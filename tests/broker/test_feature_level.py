@@ -25,7 +25,7 @@ async def restart(sim, node, **keys):
 
 @simulate(seeds=2)
 async def test_a_new_cluster_rises_to_the_newest_level(sim):
-    assert await sim.until(lambda: levels(sim) == [7, 7, 7], 1)
+    assert await sim.until(lambda: levels(sim) == [8, 8, 8], 1)
 
 
 @simulate(seeds=1, settings=SimSettings(broker=HELD))
@@ -34,7 +34,17 @@ async def test_one_replica_holds_the_level_back(sim):
         await trio.sleep(12)
         assert levels(sim) == [1, 1, 1]
         await restart(sim, node)
-    assert await sim.until(lambda: levels(sim) == [7, 7, 7], 12)
+    assert await sim.until(lambda: levels(sim) == [8, 8, 8], 12)
+
+
+@simulate(seeds=1, settings=SimSettings(broker=HELD))
+async def test_a_group_rises_as_far_as_its_lowest_limit(sim):
+    for node, keys in zip(sim.nodes, [{}, {"max_feature_level": 7}, {}], strict=True):
+        await trio.sleep(2)
+        await restart(sim, node, **keys)
+        await trio.sleep(1)
+    await trio.sleep(30)
+    assert levels(sim) == [7, 7, 7]
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -43,7 +53,7 @@ def test_holding_back_too_late_is_reported(nodes, caplog):
 
 
 async def hold_back_too_late(caplog, sim):
-    assert await sim.until(lambda: levels(sim) == [7] * len(sim.nodes), 5)
+    assert await sim.until(lambda: levels(sim) == [8] * len(sim.nodes), 5)
     with caplog.at_level(logging.WARNING):
         await restart(sim, sim.nodes[-1], **HELD)
         await trio.sleep(3)

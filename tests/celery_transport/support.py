@@ -9,8 +9,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
+import pytest
 from celery import Celery
+from kombu import Connection, Consumer, Queue
 
 import trimq.celery  # noqa: F401
 
@@ -81,3 +84,37 @@ def running_worker(url: str, folder: Path, *options: str, name: str = "w", **env
             raise
         finally:
             process.kill()
+
+
+class Reader:
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.got: list[Any] = []
+
+    def take(self, count: int = 1) -> list[Any]:
+        while len(self.got) < count:
+            self.connection.drain_events(timeout=WITHIN_S)
+        taken, self.got[:] = self.got[:count], self.got[count:]
+        return taken
+
+    def words(self, count: int = 1) -> list[Any]:
+        """Acknowledge `count` tasks and return their first arguments."""
+        words = []
+        for _ in range(count):
+            (message,) = self.take()
+            message.ack()
+            words.append(message.payload[0][0])
+        return words
+
+    def assert_idle(self, seconds: float = 0.3) -> None:
+        with pytest.raises(TimeoutError):
+            self.connection.drain_events(timeout=seconds)
+
+
+@contextmanager
+def reading(url: str, *queues: str | Queue, prefetch: int = 0, **options: Any) -> Iterator[Reader]:
+    with Connection(url, transport_options=options) as connection:
+        reader = Reader(connection)
+        declared = [Queue(each) if isinstance(each, str) else each for each in queues or ["celery"]]
+        with Consumer(connection, declared, on_message=reader.got.append, prefetch_count=prefetch):
+            yield reader

@@ -8,8 +8,6 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -30,7 +28,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import trimq
 from broker.config import BrokerConfig, TlsMode
 from namesrv.config import NamesrvConfig
-from tests.celery_transport.support import WITHIN_S, make_app, until
+from tests.celery_transport.support import WITHIN_S, Reader, make_app, reading, until
 from tests.support.ports import free_port
 from trimq import Start, blocking
 from trimq.errors import BadRequest
@@ -38,40 +36,6 @@ from trimq.standalone import BrokerThread
 from trimq.testing.cluster import ClusterThread
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
-
-
-class Reader:
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self.got: list[Any] = []
-
-    def take(self, count: int = 1) -> list[Any]:
-        while len(self.got) < count:
-            self.connection.drain_events(timeout=WITHIN_S)
-        taken, self.got[:] = self.got[:count], self.got[count:]
-        return taken
-
-    def words(self, count: int = 1) -> list[Any]:
-        """Acknowledge `count` tasks and return their first arguments."""
-        words = []
-        for _ in range(count):
-            (message,) = self.take()
-            message.ack()
-            words.append(message.payload[0][0])
-        return words
-
-    def assert_idle(self, seconds: float = 0.3) -> None:
-        with pytest.raises(TimeoutError):
-            self.connection.drain_events(timeout=seconds)
-
-
-@contextmanager
-def reading(url: str, *queues: str | Queue, prefetch: int = 0, **options: Any) -> Iterator[Reader]:
-    with Connection(url, transport_options=options) as connection:
-        reader = Reader(connection)
-        declared = [Queue(each) if isinstance(each, str) else each for each in queues or ["celery"]]
-        with Consumer(connection, declared, on_message=reader.got.append, prefetch_count=prefetch):
-            yield reader
 
 
 def send(url: str, *words: object, **options: Any) -> None:

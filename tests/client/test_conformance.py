@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tests.client.helpers.jobs import ADMIN
-from tests.client.helpers.kinds import ATTEMPTS, KINDS, Service, taking
+from tests.client.helpers.kinds import ATTEMPTS, KINDS, Service, open_consumer, taking
 from trimq import Retry, Start, Suspend
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, run_simulation
@@ -297,3 +297,30 @@ async def test_it_opens_in_a_long_outage_unless_it_must_store_something(service)
     await trio.sleep(30)
     await node.start()
     await service.until_finished([0], 40)
+
+
+# What only some kinds have
+
+
+@for_every_kind(lambda kind: kind.opener in ("pop", "lite"))
+async def test_receive_returns_nothing_after_a_stop(service):
+    await service.send([0])
+    async with open_consumer(service.kind, service.mq, service.topic) as consumer:
+        consumer.stop()
+        assert await consumer.receive() == []
+
+
+@pytest.mark.parametrize("ends_at_once", [False, True])
+@for_every_kind(lambda kind: kind.opener in ("task", "pop", "lite"))
+async def test_a_process_that_is_blocked_for_longer_than_its_leases_says_so(service, caplog, ends_at_once):
+    service.work = taking(1 if ends_at_once else 100)
+    await service.send([0])
+    worker = await service.start()
+    await trio.sleep(0.5)
+    worker.pause()
+    await trio.sleep(70)
+    worker.resume()
+    await trio.sleep(1)
+    (error,) = (record.getMessage() for record in caplog.records if record.levelname == "ERROR")
+    assert "keeps the GIL" in error
+    assert "raise `invisible`" in error

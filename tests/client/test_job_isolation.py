@@ -13,8 +13,8 @@ import msgspec
 import pydantic
 import pytest
 
-from trimq import DeadLetter, RetryPolicy, Start, connect
-from trimq.app import App, JobFailed
+from trimq import DeadLetter, Received, RetryPolicy, Start, connect
+from trimq.app import App, JobFailed, injected
 from trimq.client.bodies import encode_value
 from trimq.errors import BadRequest
 from trimq.tasks.arguments import Codec
@@ -293,3 +293,23 @@ def test_a_time_in_the_hour_of_a_clock_change_is_unchanged():
 def test_constraints_that_nothing_would_check_are_refused():
     with pytest.raises(BadRequest, match=r"msgspec\.Meta"):
         Codec(Annotated[list[Line], msgspec.Meta(max_length=1)])
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("is_async", [True, False], ids=["async def", "def"])
+def test_a_job_that_raises_keyboard_interrupt_fails_only_its_attempt(namesrv, fresh, backend, is_async):
+    app, attempts, stop = App(namesrv), [], threading.Event()
+
+    def plain(message: Received = injected) -> None:
+        attempts.append(message.attempt)
+        if message.attempt == 1:
+            raise KeyboardInterrupt
+        stop.set()
+
+    async def coroutine(message: Received = injected) -> None:
+        plain(message)
+
+    task = app.task(topic=fresh("jobs"), retry=RetryPolicy(delays=[0]))(coroutine if is_async else plain)
+    task.blocking.send()
+    app._run(backend, stop, lambda: None)
+    assert attempts == [1, 2]

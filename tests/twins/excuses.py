@@ -196,7 +196,7 @@ def run_in_doubt(case: Case) -> bool:
     return len(disturbed) - len(calm) <= sum(not run.is_popped or case.field == "output" for run in doubts)
 
 
-@excuse(WORK, "retries.md", "Only such a timeout uses an attempt")
+@excuse(WORK, "retries.md", "A harmless suspect can lose an attempt")
 def suspect_is_interrupted_again(case: Case) -> bool:
     """That takes an attempt. A last attempt runs alone, so no other job's crash can take it."""
     job, doubts = case.job, runs_in_doubt(case)
@@ -307,7 +307,7 @@ def removed_between_lag_and_drain(case: Case) -> object:
     return case.subject.startswith("the lag") and case.met(events.ExpireLog, events.DeleteTopic)
 
 
-@excuse(("untrue",), "retries.md", "runs it alone again or makes it a dead letter")
+@excuse(("untrue",), "retries.md", "that one runs again, or becomes a dead letter")
 def lag_counts_a_job_that_has_killed_its_last_worker(case: Case) -> bool:
     if not case.subject.startswith("the lag"):
         return False

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import product
 
-from tests.twins.actions import ACTIONS, MoveQueue, Send, Wait
+from tests.twins.actions import ACTIONS, MoveQueue, Send, SetQuotas, Wait
 from tests.twins.events import EVENTS, Promote
 from tests.twins.program import Layout, Part, Program, Service, Step
 
@@ -28,6 +28,8 @@ def draw_program(seed: int) -> Program:
     for _ in range(rng.randint(2, 5)):
         scenes.insert(rng.randint(0, len(scenes)), [_draw_step(rng, actions, program)])
     steps = [step for scene in scenes for step in (*scene, Wait.draw(rng))]
+    if any(isinstance(step, SetQuotas) for step in steps):  # a larger burst would exceed the rate until its sends fail
+        steps = [replace(step, count=min(step.count, 20)) if isinstance(step, Send) else step for step in steps]
     return replace(program, steps=tuple(steps), seed=seed)
 
 

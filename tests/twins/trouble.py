@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from itertools import pairwise
 from math import ceil, inf
 
-from tests.twins.actions import SetQuotas
 from tests.twins.application import CRON_PERIOD_S, CRON_TOPIC
 from tests.twins.events import DeleteTopic, StallWorker
 from tests.twins.journal import Entry, Job, Journal, Run
@@ -61,19 +60,13 @@ def enter_trouble(journal: Journal) -> None:
         if job.id and job.is_wanted and not job.finished and not letters:
             journal.enter_job("lost", job, "it is neither finished nor a dead letter")
         waited = journal.entries.get(("waited", job.name))
-        if waited and waited.value - _throttled_s(journal, job) > CALM_WAIT_MAX_S and not journal.events:
+        if waited and waited.value > CALM_WAIT_MAX_S and not journal.events:
             journal.enter_job("late", job, waited.value)
     for jobs in _by_key(journal):
         _enter_order(journal, jobs)
         _enter_moves(journal, jobs)
     _enter_occurrences(journal)
     _enter_stops(journal)
-
-
-def _throttled_s(journal: Journal, job: Job) -> float:
-    """Return how long its send has taken, if the program has limited its own rate."""
-    has_quota = any(isinstance(each.step, SetQuotas) and each.start < job.stored for each in journal.actions)
-    return job.stored - job.created if has_quota and job.sender else 0
 
 
 def _untruths(journal: Journal, job: Job) -> Iterator[str]:

@@ -111,7 +111,7 @@ class Runner(Generic[D, M]):
 
     def add(self, arrivals: Mapping[D, M]) -> None:
         self.waiting.update(arrivals)
-        before = len(self.ready) + len(self._suspects)
+        count = 0
         for delivery in arrivals:
             if delivery.lane is not None:
                 lane = self._lanes.setdefault(delivery.lane, deque())
@@ -119,7 +119,8 @@ class Runner(Generic[D, M]):
                 if lane[0] is not delivery:
                     continue
             (self._suspects if delivery.is_suspect else self.ready).append(delivery)
-        self._on_ready(len(self.ready) + len(self._suspects) - before)
+            count += 1
+        self._on_ready(count)
 
     def add_repeat(self, earlier: D, repeat: D, message: M) -> None:
         """Add the next delivery of a message, in the earlier one's place in its lane. It waits for `offer`."""
