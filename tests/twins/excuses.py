@@ -73,15 +73,19 @@ def length_of_the_events(case: Case) -> bool:
     return waited_too_long_s(case) <= 0
 
 
+def _crashes_of_a_suspect(case: Case) -> int:
+    return 2 if case.program.layout.level >= 8 else 1
+
+
 @excuse(("waited",), "retries.md", "The suspects of a process run one at a time")
 def suspects_take_turns(case: Case) -> bool:
     """A job waits for the other suspects if it is one, and otherwise for those that are in their last attempt."""
-    entry, crashes_of_a_suspect = case.difference.entry, 2 if case.program.layout.level >= 8 else 1
+    entry = case.difference.entry
     crashes = [at for _, at in case.journal.kills] + [each.start for each in case.happened(events.StallWorker)]
     crashes += [each.start for each in case.happened(events.Outage) if each.step.seconds >= LEASE_S / 3]
 
     def is_suspect(job: Job, at: float) -> bool:
-        return sum(job.created <= crash < at for crash in crashes) >= crashes_of_a_suspect
+        return sum(job.created <= crash < at for crash in crashes) >= _crashes_of_a_suspect(case)
 
     runs = [run for run in case.journal.runs if run.job is not case.job and run.overlaps(entry.start, entry.end)]
     turns = [run for run in runs if is_suspect(run.job, run.start)]
@@ -200,8 +204,8 @@ def run_in_doubt(case: Case) -> bool:
 def suspect_is_interrupted_again(case: Case) -> bool:
     """That takes an attempt. A last attempt runs alone, so no other job's crash can take it."""
     job, doubts = case.job, runs_in_doubt(case)
-    first = min((each.end for each in _interruptions(case, pops=True) if each.end >= job.created), default=None)
-    again = [run for run in doubts if first is not None and run.start > first]
+    ends = [each.end for each in _interruptions(case, pops=True) if each.end >= job.created]
+    again = [run for run in doubts if sum(end < run.start for end in ends) >= _crashes_of_a_suspect(case)]
     if not again:
         return False
     calm, disturbed = case.values()
