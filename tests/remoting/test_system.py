@@ -183,6 +183,30 @@ def test_a_name_that_no_host_can_have_is_an_oserror(backend: str) -> None:
     anyio.run(body, backend=backend)
 
 
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_names_addresses_are_tried_until_one_accepts(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = socket.getaddrinfo
+
+    def three_addresses(host: str, *arguments: object, **options: object) -> list[object]:
+        hosts = ["127.0.0.3", "127.0.0.2", "127.0.0.1"] if host == "broker" else [host]
+        return [found for each in hosts for found in look_up(each, *arguments, **options)]
+
+    async def body() -> None:
+        with (
+            socket.create_server(("127.0.0.1", 0)) as accepting,
+            socket.create_server(("127.0.0.3", port := accepting.getsockname()[1]), backlog=0) as silent,
+            socket.create_connection(silent.getsockname()),  # fills its backlog
+        ):
+            stream = await AnyioNetwork().connect("broker", port)
+            assert stream.peer == f"127.0.0.1:{port}"
+            await stream.aclose()
+        with pytest.raises(OSError, match=r"broker.* (refused|failed)"):
+            await AnyioNetwork().connect("broker", port)
+
+    monkeypatch.setattr(socket, "getaddrinfo", three_addresses)
+    anyio.run(body, backend=backend)
+
+
 @pytest.mark.trio
 async def test_a_server_is_not_bound_to_a_name_that_no_host_can_have() -> None:
     with pytest.raises(OSError, match="invalid host name"):

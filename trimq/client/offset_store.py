@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import anyio
 import anyio.abc
-import anyio.to_thread
 
 from trimq.client.model import Queue
 from trimq.client.queue_reader import Reader
@@ -24,6 +24,7 @@ from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.platform import sync_file
+from trimq.threads import in_own_thread
 
 __all__ = ["COMMIT_EVERY_S", "PARALLEL", "LocalOffsets", "OffsetStore"]
 
@@ -73,7 +74,7 @@ class LocalOffsets:
     async def load(self) -> None:
         """Load the offsets of an earlier run, if the file exists. Raises `BadRequest` if it is invalid."""
         try:
-            text = await anyio.to_thread.run_sync(self._path.read_text)
+            text = await in_own_thread(self._path.read_text)
         except FileNotFoundError:
             return
         except (OSError, UnicodeDecodeError) as error:
@@ -115,7 +116,7 @@ class LocalOffsets:
         if (text := self._text()) == self._written:
             return True
         try:
-            await anyio.to_thread.run_sync(self._write, text)
+            await in_own_thread(partial(self._write, text))
         except OSError as error:
             log.warning("cannot write the offsets file", extra={"path": str(self._path), "error": error})
             return False

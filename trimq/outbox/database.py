@@ -11,10 +11,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 
-import anyio.to_thread
-
 from trimq.errors import BadRequest
 from trimq.outbox.postgres import Postgres
+from trimq.threads import in_own_thread
 
 __all__ = ["Connection", "Sqlite", "database_at", "driver_of", "explain_sqlite_errors", "is_async", "run"]
 
@@ -113,7 +112,7 @@ class Sqlite:
                 db.execute("COMMIT")
                 return result
 
-        return await anyio.to_thread.run_sync(transaction)
+        return await in_own_thread(transaction)
 
     read = write
 

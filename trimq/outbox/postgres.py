@@ -18,9 +18,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 import anyio
-import anyio.to_thread
 
 from trimq.errors import BadRequest
+from trimq.threads import in_own_thread
 
 __all__ = ["Postgres"]
 
@@ -141,7 +141,6 @@ class _Session:
 
     def __init__(self, connect: Callable[[], Any]) -> None:
         self._connect = connect
-        self._limiter = anyio.CapacityLimiter(1)  # the application may keep the default threads busy
         self._db: Any = None
         self._socket: socket.socket | None = None
         """A duplicate of the connection's socket, since libpq may close its own at any time."""
@@ -152,7 +151,7 @@ class _Session:
 
     async def commit(self, transaction: Callable[[Any], T]) -> T:
         """Run a transaction and commit it. After an error or a cancellation, call `close`."""
-        return await anyio.to_thread.run_sync(self._commit, transaction, abandon_on_cancel=True, limiter=self._limiter)
+        return await in_own_thread(partial(self._commit, transaction), abandon=True)
 
     def _commit(self, transaction: Callable[[Any], T]) -> T:
         try:

@@ -22,18 +22,22 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Protocol
+from functools import partial
+from ipaddress import ip_address
+from typing import Protocol, cast
 
 import anyio
 import anyio.abc
+import idna
 import sniffio
 import trio
 
 from trimq.env import Stream, StreamHandler, TaskStatus
 from trimq.platform import SOCKETS_ARE_FILES, raise_open_files_limit, write_parts
 from trimq.remoting.spare_ports import open_listeners
+from trimq.threads import in_own_thread, native
 
 __all__ = ["HOST_DEAD_S", "AnyioNetwork", "SystemClock", "TrioNetwork", "address_text", "connection_limit"]
 
@@ -44,6 +48,8 @@ KEEPALIVE_IDLE_S = 9
 KEEPALIVE_PROBES = 3
 READ_ON_BYTES = 16 << 10
 """After a read of at least this size, more data is usually available."""
+NEXT_ADDRESS_S = 0.25
+"""How long an attempt to connect runs alone, before the host's next address is tried too. It is RFC 8305's delay."""
 LISTEN_BACKLOG = 1024
 """Large, because after a restart all clients reconnect within the same second."""
 
@@ -251,13 +257,65 @@ def _naming(host: str) -> Iterator[None]:
         raise OSError(f"invalid host name {host}") from None
 
 
+async def _addresses_of(host: str) -> list[str]:
+    """Return a host's IP addresses, best first. Raises `OSError`.
+
+    The event loops' own lookups would wait for threads that an application's jobs can use up.
+    """
+    with suppress(ValueError):
+        return [str(ip_address(host))]
+    with _naming(host):
+        name = host if host.isascii() else idna.encode(host, uts46=True)  # Python's own codec has an older standard
+        look_up = partial(native("socket", "getaddrinfo"), name, None, type=socket.SOCK_STREAM)
+        found = await in_own_thread(look_up, abandon=True)
+    ips = [address[0] for *_, address in found if isinstance(address[0], str)]  # Python may lack IPv6
+    return list(dict.fromkeys(ips))
+
+
+def _is_ipv6(ip: str) -> bool:
+    return ":" in ip
+
+
+async def _connect_to_any(host: str, connect: Callable[[str], Awaitable[Stream]]) -> Stream:
+    """Connect to the first of a host's addresses that accepts, with staggered attempts as in RFC 8305."""
+    ips = await _addresses_of(host)
+    if len(ips) == 1:
+        return await connect(ips[0])
+    of_other_family = [ip for ip in ips if _is_ipv6(ip) != _is_ipv6(ips[0])]
+    in_order = dict.fromkeys([*ips[:1], *of_other_family[:1], *ips])
+    streams: list[Stream] = []
+    failures: list[OSError] = []
+
+    async def attempt(ip: str, failed: anyio.Event) -> None:
+        try:
+            streams.append(await connect(ip))
+        except OSError as error:
+            failures.append(error)
+            failed.set()
+        else:
+            attempts.cancel_scope.cancel()
+
+    try:
+        async with anyio.create_task_group() as attempts:
+            for ip in in_order:
+                failed = anyio.Event()
+                attempts.start_soon(attempt, ip, failed)
+                with anyio.move_on_after(NEXT_ADDRESS_S):
+                    await failed.wait()
+        if streams:
+            return streams.pop(0)
+    finally:
+        for surplus in streams:
+            await anyio.aclose_forcefully(cast(anyio.abc.AsyncResource, surplus))
+    cause = ExceptionGroup("the attempts", failures) if failures else None
+    raise OSError(f"all attempts to connect to {host} failed") from cause
+
+
 class _SystemResolver:
     async def resolve(self, host: str) -> list[str]:
-        with _naming(host):
-            found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        found = await _addresses_of(host)
         # A server that has both kinds must not count twice.
-        found = [each for each in found if each[0] == socket.AF_INET] or found
-        ips = sorted({address[0] for *_, address in found})
+        ips = sorted([ip for ip in found if not _is_ipv6(ip)] or found)
         # Debian also lists a machine's own name under 127.0.1.1.
         return [ip for ip in ips if ip != "127.0.1.1"] or ips
 
@@ -266,17 +324,19 @@ class TrioNetwork(_SystemResolver):
     """TCP under Trio."""
 
     async def connect(self, host: str, port: int) -> Stream:
+        async def connect_to(ip: str) -> Stream:
+            stream = await trio.open_tcp_stream(ip, port)
+            _tune(stream.socket)
+            return _wrap(stream)
+
         try:
-            with _naming(host):
-                stream = await trio.open_tcp_stream(host, port)
+            return await _connect_to_any(host, connect_to)
         except OSError as error:
             if _refused(error):
                 # Trio reports every failure as a bare OSError. A refused connection means that the peer's process is
                 # gone, which is a hint for an election, whereas a timeout proves nothing.
                 raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host}:{port} refused the connection") from error
             raise
-        _tune(stream.socket)
-        return _wrap(stream)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         with _naming(host):
@@ -305,9 +365,11 @@ class AnyioNetwork(_SystemResolver):
     async def connect(self, host: str, port: int) -> Stream:
         if sniffio.current_async_library() == "trio":
             return await TrioNetwork().connect(host, port)
-        with _naming(host):
-            stream = await anyio.connect_tcp(host, port)
-        return AnyioStream(stream)
+
+        async def connect_to(ip: str) -> Stream:
+            return AnyioStream(await anyio.connect_tcp(ip, port))
+
+        return await _connect_to_any(host, connect_to)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         """Raise `RuntimeError`, because servers require Trio."""
