@@ -29,7 +29,8 @@ async def test_each_member_warns_once(sim: Simulation, caplog: pytest.LogCapture
             assert warnings(caplog) == []
         async with getattr(two, way)("orders", group="g", filter=Tag("paid")):
             assert warnings(caplog) == ["orders: open || paid / paid"]
-            await trio.sleep(65)
+            async with getattr(two, way)("bills", group="other"):  # its heartbeat says nothing of the first group
+                await trio.sleep(65)
             assert len(warnings(caplog)) == 2
 
 

@@ -26,6 +26,7 @@ from trimq.admin.doctor import examine_with
 from trimq.app import App, JobFailed, injected
 from trimq.cli.workers.pages import WorkerStatus
 from trimq.cli.workers.report import Reporter
+from trimq.client.pop_consumer import PopConsumer
 from trimq.errors import BadRequest, Denied, Disconnected, TrimqError
 from trimq.tasks.waiting import ResultReader
 
@@ -998,3 +999,22 @@ async def test_a_handler_may_declare_its_message_as_a_task_does(cluster, mq):
         receipt = await mq.send("orders", "tea")
         await trio.sleep(5)
     assert seen == [("tea", receipt.id)]
+
+
+@in_cluster(groups=1)
+async def test_a_starting_worker_announces_each_consumer_once(cluster, mq):
+    app = App(cluster.connect)
+    for number in range(12):
+
+        async def double(value: int) -> int:
+            return 2 * value
+
+        app.task(topic=f"double{number}")(double)
+    describe = PopConsumer._heartbeat_data
+    with patch.object(PopConsumer, "_heartbeat_data", autospec=True, side_effect=describe) as described:
+        async with app.open():
+            groups = [consumer.group for consumer in app._current_run().consumers]
+            brokers = len(app.mq.instance.links.all)
+            assert len(groups) == 24
+            assert described.call_count <= 2 * len(groups) * brokers, "one periodic heartbeat may list them all"
+            assert [len((await mq.admin.group_members(group)).members) for group in groups] == [1] * 24

@@ -1,7 +1,8 @@
 """The state that all producers and consumers of one client share: connections, routes and group memberships.
 
 There is one `Instance` per `trimq.connect`, and brokers see it as one client id. It sends its group memberships to all
-brokers in a heartbeat every 30 s, and immediately when they change.
+brokers in a heartbeat every 30 s, and on each new connection. A consumer that joins or changes sends only its own
+group's, because brokers add a heartbeat to the memberships that they have.
 
 Requests for a leader go through `Instance.call`. It follows leader hints for up to three hops, then backs off and
 queries the name server again, until the call's deadline.
@@ -428,11 +429,12 @@ class Instance:
             )
             link.channel.submit(link.channel.request(command), command.opaque, lambda _reply: None)
 
-    def _heartbeat(self) -> Command:
+    def _heartbeat(self, joining: str | None = None) -> Command:
+        consumers = [consumer for consumer in self._consumers if joining in (None, consumer.group)]
         data = HeartbeatData(
             clientID=self.client_id,
             producerDataSet=[ProducerData(groupName=group) for group in self._producers],
-            consumerDataSet=[consumer._heartbeat_data() for consumer in self._consumers],
+            consumerDataSet=[consumer._heartbeat_data() for consumer in consumers],
         )
         return Command(code=RequestCode.HEART_BEAT, body=data.to_json())
 
@@ -470,38 +472,36 @@ class Instance:
 
         Returns each responding broker's report on members that subscribe differently. Raises `Denied` if a broker
         rejects this client, for example because its group subscribes differently or its id is in use. With `joining`,
-        a refusal that concerns only other consumer groups is ignored.
+        the heartbeat lists no other consumer group.
         """
         addresses = dict.fromkeys(addr for view in self.routes.groups for addr in view.all_addresses)
         responses: dict[str, Command] = {}
         async with anyio.create_task_group() as group:
             for addr in addresses:
-                group.start_soon(self._send_heartbeat, addr, responses)
+                group.start_soon(self._send_heartbeat, addr, joining, responses)
         for view in self.routes.groups:
             for addr in _overruled(view, responses):
                 del responses[addr]
         reports: list[ConflictReport] = []
         for addr, response in responses.items():
-            refused = response.ext.get("refusedGroups")
-            is_denied = response.code == ResponseCode.NO_PERMISSION
-            if refused is not None:  # for a quota or a limit
-                is_denied = joining is None or joining in refused.split(",")
-            if is_denied:
+            is_over_limit = "refusedGroups" in response.ext
+            if is_over_limit or response.code == ResponseCode.NO_PERMISSION:
                 raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
-            if refused is not None or response.code != ResponseCode.SYSTEM_ERROR or "leaderTerm" in response.ext:
+            if response.code != ResponseCode.SYSTEM_ERROR or "leaderTerm" in response.ext:
                 self._rejections.pop(addr, None)
             elif (addr, response.remark) not in self._rejections.items():
                 self._rejections[addr] = response.remark
                 log.warning("a broker rejected this client's heartbeat", extra={"addr": addr, "error": response.remark})
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
-        self._conflicts.note(reports)
+        self._conflicts.note(reports, joining)
         return reports
 
-    async def _send_heartbeat(self, addr: str, responses: dict[str, Command]) -> None:
+    async def _send_heartbeat(self, addr: str, joining: str | None, responses: dict[str, Command]) -> None:
         with anyio.move_on_after(ATTEMPT_S):
             try:
-                responses[addr] = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
+                link = await self.links.get(addr)
+                responses[addr] = await link.channel.invoke(self._heartbeat(joining))
             except Disconnected as error:
                 log.debug("cannot send heartbeat", extra={"addr": addr, "error": error})
 

@@ -28,8 +28,8 @@ class FilterConflicts:
     def __init__(self) -> None:
         self._logged: dict[str, str] = {}
 
-    def note(self, reports: Sequence[ConflictReport]) -> None:
-        """Process the reports from one round of heartbeats."""
+    def note(self, reports: Sequence[ConflictReport], only: str | None = None) -> None:
+        """Process the reports from one round of heartbeats, which listed all consumer groups or `only` one."""
         found = {group: text for report in reports for group, text in (report or {}).items()}
         for group, text in found.items():
             if self._logged.get(group) != text:
@@ -38,7 +38,8 @@ class FilterConflicts:
                     _ADVICE,
                     extra={"group": group, "subscriptions": text},
                 )
-        self._logged = found
+        unlisted = {group: text for group, text in self._logged.items() if only not in (None, group)}
+        self._logged = unlisted | found
 
 
 def require_no_conflict(group: str, reports: Sequence[ConflictReport]) -> None:
