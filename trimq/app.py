@@ -77,6 +77,7 @@ from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
 from trimq.tasks.running import FromOtherThread, Run, in_loop_of, open_portal, thread_calls
 from trimq.tasks.schedule import TaskSchedule
+from trimq.tasks.slots import Slots
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -417,6 +418,9 @@ class App:
                 consumer: PushConsumer | PopConsumer = await stack.enter_async_context(opening)
                 run.consumers.append(consumer)
                 handlers[name] = dispatcher(group, readers[name], run, host, consumer._retry_policy), group.concurrency
+            for settings in (task.settings for task in self._tasks if task.has_results):
+                call, most = handlers[settings.group]
+                handlers[settings.group] = Slots(settings.topic, call, most, client.instance).run, most
             if self._monitor is not None:
                 self._monitor.watch(run.consumers)
                 handlers = {name: (self._monitor.counting(name, call), most) for name, (call, most) in handlers.items()}

@@ -22,6 +22,7 @@ from trimq.message.names import RESULTS_SUFFIX
 from trimq.tasks.arguments import Arguments, Codec
 from trimq.tasks.resources import Resources
 from trimq.tasks.results import JobFailed, Outcome, is_final, result_message
+from trimq.tasks.slots import waiting_for_result
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
 from trimq.tasks.waiting import ResultReader
 
@@ -161,9 +162,10 @@ class Definition:
         readers, topic = client.instance.feature(_ClientState).readers, self.settings.results_topic
         if topic not in readers:
             readers[topic] = ResultReader(client, topic)
-        outcome = await readers[topic].wait(job)
-        if (reported := outcome.same_as or job) != job:
-            outcome = await readers[topic].wait(reported)
+        with waiting_for_result(self.settings.topic, client.instance):
+            outcome = await readers[topic].wait(job)
+            if (reported := outcome.same_as or job) != job:
+                outcome = await readers[topic].wait(reported)
         if (error := outcome.error) is not None:
             report_recovery(reported)
             raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
