@@ -51,7 +51,7 @@ from typing import (
 import anyio
 import sniffio
 
-from trimq.blocking.portal import Portal
+from trimq.blocking.portal import portal_to_this_loop
 from trimq.client.callbacks import call_in_thread, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.handlers import CLOSE_GRACE_S, check_concurrency
@@ -75,7 +75,7 @@ from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settin
 from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dispatcher
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
-from trimq.tasks.running import FromOtherThread, Run, in_loop_of, open_portal, thread_calls
+from trimq.tasks.running import FromOtherThread, Run, in_loop_of, thread_calls
 from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.slots import Slots
 from trimq.tasks.task import Definition, RelayedJobs
@@ -434,8 +434,8 @@ class App:
 
     @asynccontextmanager
     async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[Run]:
-        async with connect(namesrv or self.namesrv, **self._connection) as client, open_portal() as portal:
-            self._runs.append(run := Run(client, Portal(portal), threading.get_ident(), only_sends))
+        async with connect(namesrv or self.namesrv, **self._connection) as client, portal_to_this_loop() as portal:
+            self._runs.append(run := Run(client, portal, threading.get_ident(), only_sends))
             _own_runs.set((*_own_runs.get(), run))
             try:
                 yield run

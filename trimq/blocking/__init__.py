@@ -9,9 +9,9 @@
                 with message:
                     ...
 
-A background thread runs the asynchronous client, and each call waits for its result from that thread. The guarantees
-are the same, every object is thread-safe, and concurrent sends are batched. A call adds about 0.1 ms, so use the
-asynchronous client for tens of thousands of messages a second.
+The process's one background thread runs the asynchronous client, and each call waits for its result from that thread.
+Under gevent it blocks only its greenlet. The guarantees are the same, every object is thread-safe, and concurrent sends
+are batched. A call adds about 0.1 ms, so use the asynchronous client for tens of thousands of messages a second.
 
 Every call that waits takes a `timeout` in seconds. It limits the call, entering a `with` block, or each step of an
 iteration.
@@ -20,9 +20,7 @@ iteration.
 from __future__ import annotations
 
 import atexit
-import os
 import ssl
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
 from importlib import import_module
@@ -41,7 +39,7 @@ from trimq.blocking.client import (
     Table,
     Transaction,
 )
-from trimq.blocking.portal import open_portal
+from trimq.blocking.portal import portal_to_runtime
 from trimq.client import client as asynchronous
 from trimq.client.mistakes import Block
 from trimq.client.model import (
@@ -71,6 +69,7 @@ from trimq.message.allocation import (
     MachineRoomNearby,
 )
 from trimq.message.retry import Exponential, RetryPolicy
+from trimq.runtime import Runtime, this_process
 
 if TYPE_CHECKING:
     from trimq.blocking.admin import Admin
@@ -135,7 +134,7 @@ def connect(
     secret: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> AbstractContextManager[Client]:
-    """Open a blocking `Client`, with its own background thread, for the duration of a `with` block.
+    """Open a blocking `Client` for the duration of a `with` block.
 
     Takes the same arguments as `trimq.connect`.
     """
@@ -147,13 +146,12 @@ def connect(
 
 @contextmanager
 def _open(opening: AbstractAsyncContextManager[asynchronous.Client]) -> Iterator[Client]:
-    with open_portal() as portal, portal.open(opening, Client, None, "connect") as client:
+    with portal_to_runtime() as portal, portal.open(opening, Client, None, "connect") as client:
         yield client
 
 
-_shared: dict[tuple[int, str], Client] = {}
-_sharing: dict[int, threading.Lock] = {}
-"""Both are keyed by process id, because a fork copies clients without their threads, and may copy a held lock."""
+_shared: dict[tuple[object, str], Client] = {}
+"""The key includes the process, because a fork copies clients without their thread."""
 
 
 def shared(namesrv: str | Sequence[str] | None = None, **connection: Unpack[ConnectOptions]) -> Client:
@@ -162,12 +160,13 @@ def shared(namesrv: str | Sequence[str] | None = None, **connection: Unpack[Conn
     The first call opens the client, and it is closed when Python exits. Use this where a `with` block does not fit, as
     in Django or Flask views. Call it at the point of use: a forked worker then gets its own client.
     """
-    pid = os.getpid()
-    key = (pid, repr((namesrv or asynchronous.default_namesrv(), sorted(connection.items()))))
-    with _sharing.setdefault(pid, threading.Lock()):
-        if key not in _shared:
-            stack = ExitStack()
-            _shared[key] = stack.enter_context(connect(namesrv, **connection))
-            # Exit with an error, so that a consumer that is open in a daemon thread is cancelled, not waited for.
-            atexit.register(stack.__exit__, RuntimeError, RuntimeError("Python is exiting"), None)
-        return _shared[key]
+    key = (this_process(), repr((namesrv or asynchronous.default_namesrv(), sorted(connection.items()))))
+    if key not in _shared:
+        Runtime.current()  # unlike a block's, this client needs a thread that lasts
+        # Callers that race each open a client, which costs no connection. No lock suits both threads and greenlets.
+        with ExitStack() as stack:
+            client = stack.enter_context(connect(namesrv, **connection))
+            if _shared.setdefault(key, client) is client:
+                # Exit with an error, so that a consumer that is open in a daemon thread is cancelled, not waited for.
+                atexit.register(stack.pop_all().__exit__, RuntimeError, RuntimeError("Python is exiting"), None)
+    return _shared[key]

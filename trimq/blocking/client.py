@@ -14,16 +14,17 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, Unpack
 
 import anyio
-import anyio.to_thread
 
 from trimq.blocking.portal import Portal, call_plain, require_plain
 from trimq.client.handlers import check_concurrency
+from trimq.client.mistakes import Block
 from trimq.client.model import Suspend
 from trimq.client.options import DEFAULT_PRODUCER, SendingOptions
 from trimq.client.telemetry import Operation
 from trimq.client.timing import interrupt_in
-from trimq.client.transactions import Outcome
+from trimq.client.transactions import CHECKS_AT_ONCE, Outcome
 from trimq.outbox import open_relay
+from trimq.threads import expecting_handlers, handler_threads
 
 if TYPE_CHECKING:
     from trimq.blocking.admin import Admin
@@ -89,6 +90,19 @@ def _required(message: Received | None) -> Received:
     return message
 
 
+def _in_threads(
+    function: Callable[[Received], T], concurrency: int, portal: Portal
+) -> Callable[[AsyncReceived], Awaitable[T]]:
+    """Wrap a callback for the asynchronous client."""
+    limiter = portal.act(partial(anyio.CapacityLimiter, concurrency))
+    call_in_thread: Callable[[Callable[[], T]], Awaitable[T]] = handler_threads(limiter)
+
+    async def in_thread(message: AsyncReceived) -> T:
+        return await call_in_thread(partial(function, Received(message, portal)))
+
+    return in_thread
+
+
 def _run_in_threads(
     run: Callable[[Callable[[AsyncReceived], Awaitable[None]]], Awaitable[None]],
     handler: Callable[[Received], object],
@@ -99,10 +113,7 @@ def _run_in_threads(
     """Wait for a consumer's `run`, and cancel it if this thread is interrupted."""
     require_plain(handler)
     check_concurrency(concurrency)
-    limiter = portal.act(partial(anyio.CapacityLimiter, concurrency))
-
-    async def in_thread(message: AsyncReceived) -> None:
-        await anyio.to_thread.run_sync(call_plain, handler, Received(message, portal), limiter=limiter)
+    in_thread = _in_threads(partial(call_plain, handler), concurrency, portal)
 
     async def serve() -> BaseException | None:
         exiting = None
@@ -113,12 +124,8 @@ def _run_in_threads(
             exiting = interrupt_in(exits)
         return exiting
 
-    future = portal.portal.start_task_soon(serve)
-    try:
-        if exiting := future.result():
-            raise exiting
-    finally:
-        future.cancel()
+    if exiting := portal.call(serve):
+        raise exiting
 
 
 class Client:
@@ -144,13 +151,10 @@ class Client:
         **options: Unpack[SendingOptions],
     ) -> AbstractContextManager[Producer]:
         """A separate producer; options as `trimq.Client.producer`. `check` is called in a worker thread."""
-
-        async def in_thread(message: AsyncReceived) -> Outcome:
-            assert check is not None
-            return await anyio.to_thread.run_sync(check, Received(message, self._portal))
-
-        opening = self._inner.producer(group, check=None if check is None else in_thread, **options)
-        return self._portal.open(opening, Producer, timeout, "producer")
+        in_thread = None if check is None else _in_threads(check, CHECKS_AT_ONCE, self._portal)
+        opening = self._inner.producer(group, check=in_thread, **options)
+        block = self._portal.open(opening, Producer, timeout, "producer")
+        return block if check is None else Block(expecting_handlers(block), "producer", "...")
 
     def outbox(self, path: str | Path, *, timeout: float | None = None) -> AbstractContextManager[Relay]:
         """Send the messages in a database's outbox (`trimq.outbox`) while the block runs."""
@@ -894,11 +898,11 @@ class PopConsumer:
     @contextmanager
     def keeping_invisible(self) -> Iterator[None]:
         """While this block runs, messages in their `with` blocks stay invisible to others, however long that takes."""
-        extending = self._portal.portal.start_task_soon(self._inner.keep_invisible)
+        extending = self._portal.start(self._inner.keep_invisible)
         try:
             yield
         finally:
-            extending.cancel()
+            self._portal.cancel(extending)
 
     # Generated
 
@@ -1026,12 +1030,14 @@ class PullConsumer:
         replica: str | None = None,
         uid: int | None = None,
         inspect: bool = False,
+        known_end: int = 0,
         timeout: float | None = None,
     ) -> Pulled:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read that a lagging
+        replica answers with nothing is repeated, and raises `NoRoute` at the client's timeout.
         """
         return self._portal.call(
             partial(
@@ -1044,6 +1050,7 @@ class PullConsumer:
                 replica=replica,
                 uid=uid,
                 inspect=inspect,
+                known_end=known_end,
             ),
             timeout,
         )

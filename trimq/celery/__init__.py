@@ -6,8 +6,8 @@
     app.conf.task_acks_late = True     # redeliver a task if its worker dies
 
 `transport` and `channel` implement kombu's interface in the caller's thread. Everything else, including all network
-I/O, runs in one background thread per process (`runtime`): `session` sends, `tasks` consumes task queues, and `feeds`
-reads broadcasts, events and replies.
+I/O, runs in the process's background thread (`trimq.runtime`): `session` sends, `tasks` consumes task queues, and
+`feeds` reads broadcasts, events and replies.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -382,7 +382,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             return
         if isinstance(consumer.source, Feed):
             consumer.source.unlisten(self._transport.doorbell.ring)
-        elif self._reading is not None and self._reading.session.runtime.is_alive:
+        elif self._reading is not None and self._reading.session.runtime.has_thread:
             self._reading.session.runtime.call(consumer.source.stop)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
@@ -499,7 +499,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             for tag in tuple(self._by_tag):
                 self.basic_cancel(tag)
             self.basic_recover(requeue=True)
-            if self._reading is not None and self._reading.session.runtime.is_alive:
+            if self._reading is not None and self._reading.session.runtime.has_thread:
                 self._reading.session.runtime.call(self._reading.close)
             for name in self._own_feeds:
                 if (feed := self._transport.feeds.get(name)) is not None and not feed.has_consumers:

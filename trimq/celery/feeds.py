@@ -18,7 +18,6 @@ from time import monotonic  # noqa: TID251  # also read in a thread without an e
 import anyio
 
 from trimq.celery.envelope import Envelope, unpack
-from trimq.celery.runtime import Runtime
 from trimq.celery.topics import Topics
 from trimq.client.client import Client
 from trimq.client.model import Queue, Tag
@@ -28,6 +27,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
 from trimq.logs import library_log
+from trimq.runtime import Runtime
 
 __all__ = ["Binding", "Feed"]
 

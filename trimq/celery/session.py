@@ -22,7 +22,6 @@ from trimq.celery.feeds import Feed
 from trimq.celery.names import task_key
 from trimq.celery.places import Place, find_place, is_unusable, old_place, warn_old_names
 from trimq.celery.revocations import Revocations
-from trimq.celery.runtime import Runtime
 from trimq.celery.settings import Settings
 from trimq.celery.topics import RECHECK_S, Topics
 from trimq.client.client import Client, connect
@@ -35,6 +34,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.routes import DEFAULT_TOPIC
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.message.keys import pick_by_key
+from trimq.runtime import Runtime
 from trimq.wire.body.heartbeat import ConsumerData
 
 __all__ = ["PRIORITY_LEVELS", "Session", "session_for"]

@@ -12,7 +12,7 @@ from trimq.celery.names import Names
 from trimq.celery.notices import warn_ignored, warn_once
 from trimq.client.options import INVISIBLE_MAX_S
 from trimq.errors import BadRequest
-from trimq.remoting.tls import tls_of
+from trimq.remoting.tls import AnyContext, tls_of
 
 __all__ = ["DEFAULT_PORT", "Settings", "visibility_timeout"]
 
@@ -50,10 +50,10 @@ class Settings:
             use_ssl = use_ssl.lower() not in ("0", "false", "no", "off")
         if use_ssl and tls is False:
             raise BadRequest("both broker_use_ssl and the transport option tls=False are set", advice="set only one")
-        if tls and use_ssl and use_ssl is not True and not isinstance(use_ssl, ssl.SSLContext):
+        if tls and use_ssl and use_ssl is not True and not isinstance(use_ssl, AnyContext):
             warn_once("trimq ignores broker_use_ssl, because the transport option tls is set")
             use_ssl = True
-        if isinstance(use_ssl, ssl.SSLContext):
+        if isinstance(use_ssl, AnyContext):
             warn_ignored("this transport option, because broker_use_ssl is a context", ["tls"] if tls else [])
             tls, use_ssl = use_ssl, True
         return cls(

@@ -13,12 +13,13 @@ from kombu.transport import virtual
 from trimq.celery.apps import Configured, addresses_of
 from trimq.celery.bindings import bindings_at
 from trimq.celery.channel import Channel
+from trimq.celery.doorbell import Doorbell
 from trimq.celery.feeds import Feed
 from trimq.celery.routing import Declaration
-from trimq.celery.runtime import Doorbell, Runtime
 from trimq.celery.session import Session, session_for
 from trimq.celery.settings import DEFAULT_PORT, Settings, visibility_timeout
 from trimq.errors import Busy, Disconnected, NoRoute, NotStored, SendUnknown
+from trimq.runtime import Runtime
 
 __all__ = ["Transport"]
 
@@ -55,7 +56,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     @property
     def session(self) -> Session:
         """The current process's session, even if the connection was opened before a fork."""
-        if self._session is None or not self._session.runtime.is_alive:
+        if self._session is None or not self._session.runtime.has_thread:
             runtime = Runtime.current()
             self._session = runtime.call(session_for, runtime, self._settings)
         return self._session

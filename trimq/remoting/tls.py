@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
@@ -23,9 +23,11 @@ from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskSta
 from trimq.errors import BadRequest
 from trimq.logs import ThrottledLog
 from trimq.remoting.validity import Expiry, certificate_expiry
+from trimq.threads import native
 from trimq.typed_values import plain
 
 __all__ = [
+    "AnyContext",
     "CertificateError",
     "ServerTls",
     "TlsNetwork",
@@ -164,6 +166,12 @@ async def open_tls(stream: Stream, context: ssl.SSLContext, host: str) -> TlsStr
     return opened
 
 
+if TYPE_CHECKING:
+    AnyContext = ssl.SSLContext
+else:  # gevent replaces the class with a subclass, and a program may have created its context before that
+    AnyContext = native("ssl", "SSLContext")
+
+
 def client_context(ca: str = "") -> ssl.SSLContext:
     """Return a context that verifies servers against the CA file `ca`, or the system's CAs. Raises `OSError`."""
     return ssl.create_default_context(cafile=ca or None)
@@ -189,7 +197,7 @@ def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str,
 
     TRIMQ_CERT and TRIMQ_KEY name the client's own certificate. Raises `BadRequest` if a file cannot be loaded.
     """
-    if isinstance(wanted, ssl.SSLContext):
+    if isinstance(wanted, AnyContext):
         return wanted
     if wanted is None:
         wanted = environment.get("TRIMQ_CA", "")

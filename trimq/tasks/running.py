@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -13,18 +12,16 @@ from math import inf
 from typing import TypeVar, cast
 
 import anyio
-import anyio.abc
-import anyio.from_thread
 import anyio.to_thread
 
 from trimq.blocking.portal import Portal
 from trimq.client.client import Client
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
-from trimq.client.timing import deadline_for, open_background
+from trimq.client.timing import deadline_for
 from trimq.client.unawaited import Calls, noted, recording
 
-__all__ = ["FromOtherThread", "Run", "in_loop_of", "open_portal", "thread_calls"]
+__all__ = ["FromOtherThread", "Run", "in_loop_of", "thread_calls"]
 
 T = TypeVar("T")
 
@@ -47,19 +44,6 @@ class Run:
     @cached_property
     def in_handler(self) -> Client:
         return cast(Client, _InHandler(self.client))
-
-
-@asynccontextmanager
-async def open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
-    """Run a portal in a separate task, because its block would wrap the application's errors in an exception group."""
-
-    async def serve(task_status: anyio.abc.TaskStatus[anyio.from_thread.BlockingPortal]) -> None:
-        async with anyio.from_thread.BlockingPortal() as portal:
-            task_status.started(portal)
-            await portal.sleep_until_stopped()
-
-    async with open_background() as tasks:
-        yield await tasks.start(serve)
 
 
 class FromOtherThread:

@@ -8,11 +8,12 @@ from dataclasses import replace
 from typing import Any, Unpack
 
 import anyio
+from anyio.from_thread import start_blocking_portal
 
 from trimq import blocking
 from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.app import App, CallNext
-from trimq.blocking.portal import Portal, open_portal
+from trimq.blocking.portal import Portal, portal_to_this_loop
 from trimq.client.model import MessageFields, Receipt, Received, Tag
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
@@ -130,7 +131,8 @@ def open_service(app: App, namesrv: str) -> Iterator[Service]:
     policies = {
         name: replace(group.retry or RetryPolicy(), delays=[RETRY_DELAY_S]) for name, group in app._groups.items()
     }
-    with open_portal() as portal:
+    # Handlers may block their event loop or use a blocking client, so they cannot run in the process's runtime.
+    with start_blocking_portal() as loop, loop.wrap_async_context_manager(portal_to_this_loop()) as portal:
         service = Service(app, portal)
         app._middleware.insert(0, service._count)
         try:
