@@ -241,7 +241,6 @@ def _start_thread(started: Pending[Runtime]) -> Pending[None]:
     ended: Pending[None] = Pending()
 
     def run() -> None:
-        threading.current_thread().name = "trimq"
         try:
             _serve(started)
         except Exception as error:  # as when the process has no file descriptor left

@@ -148,9 +148,10 @@ async def in_own_thread(function: Callable[[], T], *, abandon: bool = False) -> 
     It waits for no executor or limiter, because an application's jobs can use those up. With `abandon`, a cancellation
     does not wait for the thread.
     """
-    if _threads_are_greenlets() or "uwsgi" in sys.modules:  # AnyIO's idle threads would be there when uWSGI forks
-        return await _call_through(_start_native_thread, function, abandon=abandon)
-    return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1), abandon_on_cancel=abandon)
+    if sniffio.current_async_library() == "trio" and not _threads_are_greenlets():  # the simulator replaces this call
+        return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1), abandon_on_cancel=abandon)
+    # A pool's idle thread would still be there when uWSGI forks, or when gevent patches.
+    return await _call_through(_start_native_thread, function, abandon=abandon)
 
 
 def _start_native_thread(job: Callable[[], None]) -> None:
