@@ -51,7 +51,7 @@ from typing import (
 import anyio
 import sniffio
 
-from trimq.blocking.portal import Portal
+from trimq.blocking.portal import portal_to_this_loop
 from trimq.client.callbacks import call_in_thread, is_async, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.engine import CLOSE_GRACE_S
@@ -79,8 +79,9 @@ from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dis
 from trimq.tasks.hooks import Hook
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
-from trimq.tasks.running import FromOtherThread, Run, in_loop_of, open_portal, thread_calls
+from trimq.tasks.running import FromOtherThread, Run, in_loop_of, thread_calls
 from trimq.tasks.schedule import TaskSchedule
+from trimq.tasks.slots import Slots
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -443,6 +444,9 @@ class App:
                 consumer: PushConsumer | PopConsumer = await stack.enter_async_context(opening)
                 run.consumers.append(consumer)
                 handlers[name] = dispatcher(group, readers[name], run, host), group.concurrency
+            for settings in (task.settings for task in self._tasks if task.has_results):
+                call, most = handlers[settings.group]
+                handlers[settings.group] = Slots(settings.topic, call, most, client.instance).run, most
             if self._monitor is not None:
                 self._monitor.watch(run.consumers)
                 handlers = {name: (self._monitor.counting(name, call), most) for name, (call, most) in handlers.items()}
@@ -456,8 +460,8 @@ class App:
 
     @asynccontextmanager
     async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[Run]:
-        async with connect(namesrv or self.namesrv, **self._connection) as client, open_portal() as portal:
-            self._runs.append(run := Run(client, Portal(portal), threading.get_ident(), only_sends))
+        async with connect(namesrv or self.namesrv, **self._connection) as client, portal_to_this_loop() as portal:
+            self._runs.append(run := Run(client, portal, threading.get_ident(), only_sends))
             _own_runs.set((*_own_runs.get(), run))
             try:
                 yield run
