@@ -11,36 +11,32 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import anyio
 
+from trimq.client.engine import Candidate, Engine
 from trimq.client.model import Received
 from trimq.client.outcomes import DONE, Ending, Outcome, decide
 from trimq.client.request_reply import send_reply
-from trimq.client.runner import RUNNING, WAITING, Delivery
+from trimq.client.runner import RUNNING, WAITING
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import RetryPolicy
 
-if TYPE_CHECKING:
-    from trimq.client.engine import Engine
-
-__all__ = ["LATE_OUTCOME_S", "OUTCOME_GRACE_S", "Attempt", "attempt_of"]
+__all__ = ["OUTCOME_GRACE_S", "Attempt", "attempt_of"]
 
 log = library_log(__name__)
 
 OUTCOME_GRACE_S: Final = 3.0
 """The longest time for which an outcome delays its caller's cancellation."""
 REPEAT_AFTER_S: Final = 0.5
-LATE_OUTCOME_S: Final = 300.0
-"""How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
 
 
-class Attempt(Delivery):
+class Attempt(Candidate):
     """The `MessageOwner` of a consumer's message."""
 
-    __slots__ = ("engine", "has_time_limit", "is_in_run", "is_interrupted", "is_repeating", "outcome")
+    __slots__ = ("engine", "has_time_limit", "is_in_run", "outcome")
 
     def __init__(self, engine: Engine[Any], lane: Hashable | None, is_suspect: bool) -> None:
         self.state, self.lane, self.is_suspect = WAITING, lane, is_suspect
@@ -49,37 +45,15 @@ class Attempt(Delivery):
         """While it is running, this is one that the application has tried to store in vain."""
         self.is_in_run = False
         self.is_interrupted = False
-        """Whether its block was cancelled before it had an outcome."""
         self.is_repeating = False
-        """Whether storing the outcome has failed, and is being repeated."""
         self.has_time_limit = True
 
-    # What a source provides
-
-    @property
-    def replica_group(self) -> str:
-        """The one that has delivered the message."""
-        raise NotImplementedError
+    # What a source provides, beside the methods of `Candidate`
 
     @property
     def raises_errors(self) -> bool:
         """Whether the application is told if its `retry`, `release` or `dead_letter` cannot be stored now."""
         return True
-
-    def admits(self, message: Received) -> bool:
-        """Return whether it may start now. Otherwise the source ends it, or offers it again later."""
-        return True
-
-    def has_failed_here(self, message: Received) -> bool:
-        """Return False if its earlier attempts were another consumer group's, as those of a dead letter are."""
-        return False
-
-    async def begin(self, *, is_last: bool) -> bool:
-        """Store that this suspect starts, and return whether it may. Otherwise do as `admits` does."""
-        return True
-
-    async def end_turn(self, *, is_last: bool) -> None:
-        """See to it that the next suspect's crash is not blamed on this one."""
 
     async def extend(self, message: Received, by: timedelta) -> None:
         """Do nothing, unless the message has a lease."""
@@ -100,9 +74,6 @@ class Attempt(Delivery):
 
     def interrupted(self) -> None:
         """Called when it becomes `is_interrupted`."""
-
-    def leaving_lane(self) -> None:
-        """Called before the next delivery of its lane may start."""
 
     # What the message calls
 
@@ -213,6 +184,10 @@ class Attempt(Delivery):
     async def current_policy(self) -> RetryPolicy:
         """Raises `TrimqError` if it is unknown."""
         return await self.engine.retries.policy(self.replica_group, must_be_current=True)
+
+    def settle_soon(self, message: Received, outcome: Outcome) -> None:
+        if self.take_outcome(message, outcome):
+            self.report_soon(message)
 
     def report_soon(self, message: Received, error: TrimqError | None = None) -> anyio.Event:
         """Store the outcome in the background. The event is set after the first try."""

@@ -7,32 +7,71 @@ and stores their outcomes (`attempt.py`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from math import inf
 from typing import Final, Generic, TypeVar
 
 import anyio
 
-from trimq.client.attempt import LATE_OUTCOME_S, Attempt
 from trimq.client.connection import Instance
 from trimq.client.model import Received
 from trimq.client.options import DEFAULT_ATTEMPTS, ConsumerOptions
 from trimq.client.outcomes import Ending, Outcome
 from trimq.client.retries import Retries
-from trimq.client.runner import DONE, RUNNING, SETTLING, WAITING, Runner
+from trimq.client.runner import DONE, RUNNING, SETTLING, WAITING, Delivery, Runner
 from trimq.client.timing import Waitable
 from trimq.message.retry import UNACKNOWLEDGED_LAST
 
-__all__ = ["ALONE_MAX_S", "CLOSE_GRACE_S", "POLL_S", "Engine"]
+__all__ = ["ALONE_MAX_S", "CLOSE_GRACE_S", "LATE_OUTCOME_S", "POLL_S", "Candidate", "Engine"]
 
-A = TypeVar("A", bound=Attempt)
+A = TypeVar("A", bound="Candidate")
 
 CLOSE_GRACE_S: Final = 5.0
 """How long a closing consumer waits for its messages. It is also how long anything waits for one outside a block."""
 ALONE_MAX_S: Final = 900.0
 """How long a suspect waits for other handlers to end, and they for it. One may be waiting for the other's result."""
+LATE_OUTCOME_S: Final = 300.0
+"""How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
 POLL_S: Final = 0.05
+
+
+class Candidate(Delivery):
+    """What the engine asks of a delivery's source."""
+
+    __slots__ = ("is_interrupted", "is_repeating")
+
+    is_interrupted: bool
+    """Whether its block was cancelled before it had an outcome."""
+    is_repeating: bool
+    """Whether storing its outcome has failed, and is being repeated."""
+
+    @property
+    def replica_group(self) -> str:
+        """The one that has delivered the message."""
+        raise NotImplementedError
+
+    def admits(self, message: Received) -> bool:
+        """Return whether it may start now. Otherwise the source ends it, or offers it again later."""
+        return True
+
+    def has_failed_here(self, message: Received) -> bool:
+        """Return False if its earlier attempts were another consumer group's, as those of a dead letter are."""
+        return False
+
+    async def begin(self, *, is_last: bool) -> bool:
+        """Store that this suspect starts, and return whether it may. Otherwise do as `admits` does."""
+        return True
+
+    async def end_turn(self, *, is_last: bool) -> None:
+        """See to it that the next suspect's crash is not blamed on this one."""
+
+    def leaving_lane(self) -> None:
+        """Called before the next delivery of its lane may start."""
+
+    def settle_soon(self, message: Received, outcome: Outcome) -> None:
+        """Give it an outcome in place of the application, unless it has one, and store that in the background."""
+        raise NotImplementedError
 
 
 class Engine(Generic[A]):
@@ -133,13 +172,7 @@ class Engine(Generic[A]):
     def bury(self, delivery: A, letter: Outcome) -> None:
         """Make a dead letter of a waiting message whose last attempt was the one before."""
         message = self.runner.waiting[delivery]
-        self.settle_soon({delivery: replace(message, attempt=message.attempt - 1)}, letter)
-
-    def settle_soon(self, deliveries: Mapping[A, Received], outcome: Outcome) -> None:
-        """Give messages an outcome in place of the application, unless they have one."""
-        for delivery, message in deliveries.items():
-            if delivery.take_outcome(message, outcome):
-                delivery.report_soon(message)
+        delivery.settle_soon(replace(message, attempt=message.attempt - 1), letter)
 
     def _start(self, delivery: A) -> Received:
         runner = self.runner

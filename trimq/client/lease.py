@@ -17,8 +17,8 @@ from typing import Any, Final, Generic, TypeVar
 import anyio
 
 from trimq.client.acks import AckBatcher, AckPipeline
-from trimq.client.attempt import LATE_OUTCOME_S, OUTCOME_GRACE_S, Attempt
-from trimq.client.engine import Engine
+from trimq.client.attempt import OUTCOME_GRACE_S, Attempt
+from trimq.client.engine import LATE_OUTCOME_S, Engine
 from trimq.client.model import Queue, Received
 from trimq.client.options import INVISIBLE_MAX_S
 from trimq.client.outcomes import DONE, RELEASED, Ending, Outcome
@@ -77,9 +77,9 @@ class Leases(Generic[L]):
 
     def release(self, unfinished: Mapping[L, Received]) -> None:
         """Give back messages that no handler has seen or finished."""
-        for lease in unfinished:
+        for lease, message in unfinished.items():
             lease.is_unseen = True
-        self.engine.settle_soon(unfinished, RELEASED)
+            lease.settle_soon(message, RELEASED)
 
     def is_half_gone(self, lease: L) -> bool:
         return lease.expires < self.now() + self.invisible_s / 2

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Any
 
 import anyio
 
-from trimq.client.engine import Engine
+from trimq.client.engine import Candidate, Engine
 from trimq.client.holds import Holds
 from trimq.client.model import Received
 from trimq.client.outcomes import Ending, Outcome, decide
@@ -23,9 +23,6 @@ from trimq.client.queue_reader import QueueLease
 from trimq.client.runner import WAITING
 from trimq.logs import library_log
 from trimq.message.retry import Failure
-
-if TYPE_CHECKING:
-    from trimq.client.queue_source import Pushed, QueueDelivery
 
 __all__ = ["Probation"]
 
@@ -46,7 +43,7 @@ class _Window:
     """The end that the broker has confirmed."""
     step: int = 4
     moved_at: float = -inf
-    waiting: list[QueueDelivery] = field(default_factory=list)
+    waiting: list[Candidate] = field(default_factory=list)
     """The messages that wait for the hold to be stored."""
     is_unavailable: bool = False
     """Whether a suspect's start could not be stored, so that the suspects of other queues go first."""
@@ -55,20 +52,21 @@ class _Window:
 class Probation:
     """Holds back the messages that may not start yet, and offers them again when they may."""
 
-    def __init__(self, engine: Engine[Pushed], holds: Holds) -> None:
+    def __init__(self, engine: Engine[Any], holds: Holds) -> None:
         self._engine = engine
         self._holds = holds
         self._windows: dict[QueueLease, _Window] = {}
 
-    def admits(self, delivery: QueueDelivery, message: Received) -> bool:
-        lease, offset = delivery.lease, delivery.offset
+    def admits(self, delivery: Candidate, lease: QueueLease, message: Received) -> bool:
+        offset = message.offset
         if offset == lease.history.blamed and delivery.is_suspect:
-            self._engine.spawn(self._judge, delivery, message)
+            self._engine.spawn(self._judge, delivery, lease, message)
             return False
         if offset >= lease.history.probation and not delivery.is_suspect:
             return True
         window = self._windows.setdefault(lease, _Window())
-        if not window.is_unavailable if delivery.is_suspect else offset < window.end:
+        is_covered = not window.is_unavailable if delivery.is_suspect else offset < window.end
+        if is_covered:
             return True
         if not window.waiting:
             self._engine.spawn(self._move_window, lease, window, offset)
@@ -97,7 +95,7 @@ class Probation:
     async def _store(self, lease: QueueLease) -> bool:
         return not await self._holds.flush([lease.reader.queue])
 
-    async def _judge(self, suspect: QueueDelivery, message: Received) -> None:
+    async def _judge(self, suspect: Candidate, lease: QueueLease, message: Received) -> None:
         """Dead-letter the suspect that was running at the last crash, if that has used its last attempt."""
         attempt = message.attempt - 1
         log.warning(
@@ -111,14 +109,13 @@ class Probation:
         if outcome.ending is Ending.DEAD:
             self._engine.bury(suspect, outcome)
         else:
-            suspect.lease.history.blamed = None
+            lease.history.blamed = None
             self._engine.runner.offer([suspect])
 
-    async def name(self, suspect: QueueDelivery) -> bool:
+    async def name(self, suspect: Candidate, lease: QueueLease, offset: int) -> bool:
         """Store that a suspect is running, and return whether that has succeeded."""
-        lease = suspect.lease
-        lease.history.running = suspect.offset
-        lease.history.attempts.setdefault(suspect.offset, 1)
+        lease.history.running = offset
+        lease.history.attempts.setdefault(offset, 1)
         self._holds.flush_soon()  # a crash is likely, and would repeat what the other queues have finished
         if await self._store(lease):
             return True

@@ -313,7 +313,7 @@ class QueueDelivery(Attempt):
         elif history.delayed is not None and history.delayed.offset == self.offset:  # by an earlier, ordered owner
             self.engine.spawn(source.offer_after, history.delayed.left_s(self.engine.instance.clock.wall_ms()), self)
         else:
-            return not (history.probation or self.is_suspect) or source.probation.admits(self, message)
+            return not (history.probation or self.is_suspect) or source.probation.admits(self, lease, message)
         return False
 
     def has_failed_here(self, message: Received) -> bool:
@@ -326,7 +326,7 @@ class QueueDelivery(Attempt):
         if self.lease.reader.is_probing:
             self._source.parked.append(self)
             return False
-        return await self._source.probation.name(self)
+        return await self._source.probation.name(self, self.lease, self.offset)
 
     async def end_turn(self, *, is_last: bool) -> None:
         await self._source.probation.clear(self.lease, patiently=is_last)
@@ -352,7 +352,7 @@ class QueueDelivery(Attempt):
             "handler was cancelled, the message will be redelivered", extra={"topic": message.topic, "id": message.id}
         )
         if self.was_cancelled:
-            self.engine.settle_soon({self: message}, Outcome(Ending.RETRY, Failure("its handler was cancelled")))
+            self.settle_soon(message, Outcome(Ending.RETRY, Failure("its handler was cancelled")))
         else:
             self.was_cancelled = self.is_repeat = True
             self.is_interrupted = False

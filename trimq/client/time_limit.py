@@ -51,7 +51,7 @@ def give_up(attempt: Attempt, message: Received, limit_s: float) -> None:
         extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
     )
     engine = attempt.engine
-    engine.settle_soon({attempt: message}, Outcome(Ending.RETRY, Failure.of(_exceeded(limit_s))))
+    attempt.settle_soon(message, Outcome(Ending.RETRY, Failure.of(_exceeded(limit_s))))
     engine.runner.blocks.pop(attempt, None)
     engine.notify()
 

@@ -14,10 +14,10 @@ from typing import Any, TypeAlias, cast
 import anyio
 import sniffio
 
-from trimq.client.attempt import LATE_OUTCOME_S, attempt_of
+from trimq.client.attempt import attempt_of
 from trimq.client.callbacks import call_in_thread
 from trimq.client.client import Client
-from trimq.client.engine import CLOSE_GRACE_S
+from trimq.client.engine import CLOSE_GRACE_S, LATE_OUTCOME_S
 from trimq.client.mistakes import needs_asyncio
 from trimq.client.model import Filter, Message, Received, raise_if_outcome
 from trimq.client.outages import through_outage
