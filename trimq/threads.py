@@ -115,9 +115,12 @@ class Pending(Generic[T]):
 
     def _announce(self) -> None:
         self.is_done = True
-        with suppress(IndexError):  # another thread has taken the last one
-            while self._callbacks:
-                self._callbacks.pop()()
+        while True:
+            try:
+                callback = self._callbacks.pop()
+            except IndexError:  # a test for an empty list would race with another thread
+                return
+            callback()
 
     def result(self) -> T:
         """Wait, and then return the value or raise the error."""

@@ -144,9 +144,12 @@ def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_
     assert sorted(notes(tmp_path)) == ["gate:again", "gate:done", "gate:first", "revoked:timed"]
 
 
-def test_a_killed_workers_task_does_not_wait_for_an_eta_of_protocol_1(url: str, tmp_path: Path) -> None:
+def test_a_killed_workers_task_does_not_wait_for_an_eta_of_protocol_1(tmp_path: Path) -> None:
     options = (*QUICK, "-c", "1")
-    with make_app(url, task_protocol=1) as app:
+    with (
+        BrokerThread(None, BrokerConfig(max_feature_level=7)) as broker,  # so that one crash makes suspects
+        make_app(url := f"trimq://{broker.namesrv}", task_protocol=1) as app,
+    ):
         with running_worker(url, tmp_path, *options, VISIBILITY="2") as worker:
             for _ in range(2):
                 app.send_task("note", ["later"], countdown=3600)

@@ -1,5 +1,8 @@
 """Every kind of consumer meets every interruption, and opens in every state of the cluster."""
 
+import gc
+import logging
+import weakref
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import wraps
@@ -11,7 +14,8 @@ import trio
 
 from tests.client.helpers.jobs import ADMIN
 from tests.client.helpers.kinds import ATTEMPTS, KINDS, Service, open_consumer, taking
-from trimq import Retry, Start, Suspend
+from trimq import DeadLetter, Retry, RetryPolicy, Start, Suspend
+from trimq.app import App
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, run_simulation
 
@@ -106,6 +110,32 @@ async def test_a_huge_concurrency_starts_only_the_handlers_that_are_needed(servi
     await service.send(SIX)
     await service.start(concurrency=10**9)
     await service.until_finished(SIX, 2)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@for_every_kind()
+async def test_a_message_is_freed_without_the_garbage_collector(service, fails):
+    class Local:
+        pass
+
+    async def work(number, message):
+        message.all_properties["marker"] = local = Local()
+        alive.add(local)
+        if fails:
+            raise DeadLetter
+
+    alive, service.work = weakref.WeakSet(), work
+    await service.send(range(20))
+    logging.disable(logging.CRITICAL)  # pytest keeps the records
+    gc.disable()
+    try:
+        await service.start()
+        await trio.sleep(5)
+        assert len(service.runs) == 20
+        assert len(alive) <= 2  # a task keeps its latest
+    finally:
+        gc.enable()
+        logging.disable(logging.NOTSET)
 
 
 # Interruptions
@@ -324,3 +354,67 @@ async def test_a_process_that_is_blocked_for_longer_than_its_leases_says_so(serv
     (error,) = (record.getMessage() for record in caplog.records if record.levelname == "ERROR")
     assert "keeps the GIL" in error
     assert "raise `invisible`" in error
+
+
+@for_every_kind(has_position)
+async def test_messages_that_kill_their_process_at_once_each_become_one_dead_letter(service):
+    async def kill(number, message):
+        if number < 2:
+            await service.sim.processes[-1].kill()
+
+    service.work = kill
+    await service.send(range(4))
+    while len(service.finished) < 2 or len(await service.dead_letters()) < 2:
+        assert len(service.sim.processes) <= 2 * (ATTEMPTS + 2)
+        worker = await service.start(concurrency=4)
+        await service.sim.until(lambda: not worker.up, 70)  # noqa: B023
+    assert sorted(await service.dead_letters()) == [0, 1]
+    assert max(run.attempt for run in service.runs) == ATTEMPTS
+
+
+@for_every_kind(lambda kind: kind.opener == "pop")
+async def test_a_caller_that_polls_rarely_and_briefly_gets_a_suspect(service):
+    service.work = taking(inf)
+    await service.send([0])
+    for crashes in 1, 2:
+        worker = await service.start()
+        assert await service.sim.until(lambda: len(service.runs) == crashes, 70)  # noqa: B023
+        await worker.kill()
+    await trio.sleep(65)
+    async with open_consumer(service.kind, service.mq, service.topic) as consumer:
+        found = []
+        for _ in range(30):
+            found = found or await consumer.receive(wait=0.004)
+            await trio.sleep(6 * (not found))
+        assert [message.attempt for message in found] == [1]
+
+
+@pytest.mark.parametrize("max_attempts", [1, 3])
+@for_every_kind(lambda kind: kind.opener == "task")
+async def test_a_suspect_can_wait_for_another(service, max_attempts):
+    sim, starts, results = service.sim, [], []
+
+    def app():
+        made, options = App(), {"retry": RetryPolicy(max_attempts=max_attempts), "timeout": 60}
+
+        @made.task(**options)
+        async def child() -> int:
+            starts.append(trio.current_time())
+            await trio.sleep(10)
+            return 7
+
+        @made.task(**options)
+        async def parent() -> None:
+            results.append(await (await child.options(idempotency_key="once").send()).result())
+
+        return made.open()
+
+    for crashes in 1, 2:
+        worker = await sim.spawn(app)
+        if crashes == 1:
+            await service.mq.send("parent", {})
+        assert await sim.until(lambda: len(starts) == crashes, 70)  # noqa: B023
+        await trio.sleep(1)
+        await worker.kill()
+    await sim.spawn(app)
+    assert await sim.until(lambda: results == [7], 100)

@@ -105,7 +105,10 @@ async def test_a_graceful_stop_of_a_suspect_uses_no_attempt(sim: Simulation) -> 
 
 
 def with_one_attempt(scenario, groups=1):
-    """Run without the simulator's deadline, which would replace the clients' timeouts."""
+    """Run without the simulator's deadline, which would replace the clients' timeouts.
+
+    At level 7, one crash makes suspects of popped messages.
+    """
 
     async def run(sim):
         async with sim.client() as mq:
@@ -113,7 +116,8 @@ def with_one_attempt(scenario, groups=1):
             await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=1))
             await scenario(sim, mq)
 
-    settings = SimSettings(nodes=1, groups=groups, beat_ms=500, election_ms=2_000, broker=ADMIN)
+    broker = {**ADMIN, "max_feature_level": 7}
+    settings = SimSettings(nodes=1, groups=groups, beat_ms=500, election_ms=2_000, broker=broker)
     run_simulation(run, seed=0, settings=settings, limit_s=inf)
 
 

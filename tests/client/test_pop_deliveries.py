@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
@@ -14,6 +15,9 @@ from broker.consuming.pop import selector
 from tests.client.helpers.jobs import ADMIN, ONE, fill, letters
 from trimq import RetryPolicy, Start
 from trimq.sim import SimSettings, run_simulation, simulate
+
+LEVEL_7 = replace(ONE, broker={**ADMIN, "max_feature_level": 7})
+"""There one crash makes suspects. `test_conformance.py` has the newest level."""
 
 
 def opening(mq, mode, **options):
@@ -43,7 +47,7 @@ def test_a_released_message_keeps_its_place_and_its_attempt_through_a_restart(mo
 
 
 @pytest.mark.parametrize("mode", ["pop", "ordered", "lite"])
-@simulate(seeds=1, settings=ONE)
+@simulate(seeds=1, settings=LEVEL_7)
 async def test_only_the_job_that_kills_its_worker_becomes_a_dead_letter(sim, mode):
     finished = set()
 
@@ -340,7 +344,7 @@ async def work_until_killed(sim, number, handle, seconds, **options):
             await jobs.run(partial(handle, kill=kill), **options)
 
 
-@simulate(seeds=1, settings=ONE)
+@simulate(seeds=1, settings=LEVEL_7)
 async def test_a_long_job_survives_neighbours_that_keep_killing_its_worker(sim):
     finished = []
 
@@ -414,7 +418,7 @@ async def make_a_suspect(sim):
             await trio.lowlevel.checkpoint()
 
 
-@simulate(seeds=1, settings=ONE)
+@simulate(seeds=1, settings=LEVEL_7)
 async def test_a_suspect_that_waits_for_its_last_attempt_runs_although_run_does_not_extend(sim):
     calls = []
 
@@ -435,7 +439,7 @@ async def test_a_suspect_that_waits_for_its_last_attempt_runs_although_run_does_
         assert (calls, await letters(mq)) == (["long", "0"], [])
 
 
-@simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker=ADMIN))
+@simulate(seeds=1, settings=replace(LEVEL_7, groups=2))
 async def test_a_suspect_does_not_wait_for_outcomes_whose_replica_group_is_down(sim):
     calls, is_down = [], trio.Event()
 
@@ -518,7 +522,7 @@ async def test_a_lite_consumer_opens_and_subscribes_while_its_group_is_paused(si
             assert [job.text for job in await jobs.receive(wait=10)] == ["0"]
 
 
-@simulate(seeds=1, settings=ONE)
+@simulate(seeds=1, settings=LEVEL_7)
 async def test_a_caller_with_very_short_waits_gets_a_suspect(sim):
     async with sim.client() as mq:
         await fill(mq, 1)

@@ -45,7 +45,7 @@ class Consumer:
         return next((lane for lane in self.lanes.values() if delivery in lane), [])
 
     def forget(self, delivery: Delivery) -> None:
-        self.states[delivery] = State.DONE
+        self.states[delivery] = State.ENDED
         if lane := self.lane_of(delivery):
             lane.remove(delivery)
 
@@ -109,7 +109,7 @@ class Consumer:
     def repeat(self) -> None:
         if earlier := self.pick(State.SETTLING):
             repeat = Delivery(is_suspect=earlier.is_suspect)
-            self.runner.add_repeat(earlier, repeat, "message")
+            self.runner.add_unoffered(repeat, "message", replacing=earlier)
             if lane := self.lane_of(earlier):
                 lane[0] = repeat
             self.states[repeat] = State.WAITING

@@ -85,7 +85,7 @@ def suspects_take_turns(case: Case) -> bool:
     crashes += [each.start for each in case.happened(events.Outage) if each.step.seconds >= LEASE_S / 3]
 
     def is_suspect(job: Job, at: float) -> bool:
-        return sum(job.created <= crash < at for crash in crashes) >= _crashes_of_a_suspect(case)
+        return sum(job.created + job.delay_s <= crash < at for crash in crashes) >= _crashes_of_a_suspect(case)
 
     runs = [run for run in case.journal.runs if run.job is not case.job and run.overlaps(entry.start, entry.end)]
     turns = [run for run in runs if is_suspect(run.job, run.start)]

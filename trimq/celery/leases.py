@@ -182,8 +182,9 @@ class Leases(shared.Leases[Lease]):
             assert isinstance(suspect, Lease), "only suspects wait"
             suspect.entered()
             suspect.pass_on(suspect)
-            if not (isolation.is_exclusive and worker.is_running()):
-                self.window.resume(suspect)
+            if worker.is_running():
+                await self.engine.until(lambda: not isolation.is_exclusive)
+            self.window.resume(suspect)
 
     def has_room(self, *, alone: bool) -> bool:
         now = anyio.current_time()

@@ -39,7 +39,7 @@ class Attempt(Candidate):
     __slots__ = ("engine", "has_time_limit", "is_in_run", "outcome")
 
     def __init__(self, engine: Engine[Any], lane: Hashable | None, is_suspect: bool) -> None:
-        self.state, self.lane, self.is_suspect = WAITING, lane, is_suspect
+        self.state, self.lane, self.is_suspect, self.waits = WAITING, lane, is_suspect, 0  # `super` would cost a call
         self.engine = engine
         self.outcome: Outcome | None = None
         """While it is running, this is one that the application has tried to store in vain."""
@@ -170,8 +170,13 @@ class Attempt(Candidate):
         if outcome.ending is Ending.RETRY and outcome.policy is None:
             outcome = self.outcome = await self.decided(message, outcome)
         is_in_time = await self.store(message, outcome)
-        self.engine.end(self)
+        self._end()
         return is_in_time
+
+    def _end(self) -> None:
+        self.engine.end(self)
+        if self.outcome is not None and self.outcome.cause.error is not None:
+            self.outcome = Outcome(self.outcome.ending)  # its traceback refers to the message, which closes a cycle
 
     async def decided(self, message: Received, failed: Outcome) -> Outcome:
         """Apply the retry policy. A source that can retry without the broker need not wait for the current one."""
@@ -195,7 +200,7 @@ class Attempt(Candidate):
         self.engine.runner.settle(self, message)
         self.engine.spawn(self._report, message, error, tried)
         if self.engine.has_left:
-            self.engine.end(self)
+            self._end()
             tried.set()
         return tried
 
@@ -220,7 +225,7 @@ class Attempt(Candidate):
                 except TrimqError as again:
                     error = again
         finally:
-            self.engine.end(self)
+            self._end()
             tried.set()
 
 

@@ -19,9 +19,9 @@ from trimq.client.model import Received
 from trimq.client.options import DEFAULT_ATTEMPTS, ConsumerOptions
 from trimq.client.outcomes import Ending, Outcome
 from trimq.client.retries import Retries
-from trimq.client.runner import DONE, RUNNING, SETTLING, WAITING, Delivery, Runner
+from trimq.client.runner import ENDED, RUNNING, SETTLING, WAITING, Delivery, Runner
 from trimq.client.timing import Waitable
-from trimq.message.retry import UNACKNOWLEDGED_LAST
+from trimq.message.retry import UNACKNOWLEDGED_LAST, RetryPolicy
 
 __all__ = ["ALONE_MAX_S", "CLOSE_GRACE_S", "LATE_OUTCOME_S", "POLL_S", "Candidate", "Engine"]
 
@@ -30,7 +30,7 @@ A = TypeVar("A", bound="Candidate")
 CLOSE_GRACE_S: Final = 5.0
 """How long a closing consumer waits for its messages. It is also how long anything waits for one outside a block."""
 ALONE_MAX_S: Final = 900.0
-"""How long a suspect waits for other handlers to end, and they for it. One may be waiting for the other's result."""
+"""How long a suspect waits for other handlers, and they for it. One may be waiting for the other in an unknown way."""
 LATE_OUTCOME_S: Final = 300.0
 """How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
 POLL_S: Final = 0.05
@@ -58,6 +58,9 @@ class Candidate(Delivery):
     def has_failed_here(self, message: Received) -> bool:
         """Return False if its earlier attempts were another consumer group's, as those of a dead letter are."""
         return False
+
+    def count_crash(self, message: Received, policy: RetryPolicy) -> None:
+        """Bury this suspect if crashes have used all its attempts, and if its broker leaves that to the consumer."""
 
     async def begin(self, *, is_last: bool) -> bool:
         """Store that this suspect starts, and return whether it may. Otherwise do as `admits` does."""
@@ -223,25 +226,29 @@ class Engine(Generic[A]):
         """Begin a suspect's turn. The caller's slot stays free for it, and the turn goes on if it is cancelled."""
         self.isolation.turn = suspect
         prepared = anyio.Event()
-        self.spawn(self._run_turn, suspect, self.runner.waiting[suspect].attempt, prepared)
+        self.spawn(self._run_turn, suspect, self.runner.waiting[suspect], prepared)
         await prepared.wait()
 
-    async def _run_turn(self, suspect: A, attempt: int, prepared: anyio.Event) -> None:
+    async def _run_turn(self, suspect: A, message: Received, prepared: anyio.Event) -> None:
         try:
-            is_last = (await self.retries.policy(suspect.replica_group)).is_last(attempt)
-            if is_last:
+            policy = await self.retries.policy(suspect.replica_group)
+            is_last = policy.is_last(message.attempt) or not self.retries.is_known(suspect.replica_group)
+            if suspect.state is WAITING:
+                suspect.count_crash(message, policy)
+            if is_last and suspect.state is WAITING:
                 self.isolation.is_exclusive = True
                 await self._wait_for_other_handlers(suspect)
             may_start = suspect.state is WAITING and await suspect.begin(is_last=is_last)
             prepared.set()
             if may_start:
                 self.runner.clear(suspect)
-                await self._wait_for_handler(suspect)
+                with anyio.move_on_after(ALONE_MAX_S):
+                    await self._wait_for_handler(suspect)
             self.isolation.end_exclusion()
             with anyio.move_on_after(LATE_OUTCOME_S):
-                await suspect.end_turn(is_last=is_last)
                 if is_last:  # until its outcome is stored, the next suspect's crash would bury it
                     await self.until(lambda: suspect.state is not SETTLING)
+                await suspect.end_turn(is_last=is_last)
         finally:
             prepared.set()
             self.runner.end_turn(suspect)
@@ -254,23 +261,24 @@ class Engine(Generic[A]):
             await anyio.sleep(POLL_S)  # they may belong to other consumers
 
     async def _wait_for_handler(self, suspect: A) -> None:
-        """Wait until its block has ended. Outside a block, it counts as running until the application asks for more."""
-        blocks, gives_way_at = self.runner.blocks, self.now() + ALONE_MAX_S
+        """Wait until its block has ended, or until it keeps others waiting although it may not be running."""
+        blocks, isolation = self.runner.blocks, self.isolation
 
         def has_ended() -> bool:
-            return suspect not in blocks and (suspect.state is DONE or suspect.is_repeating or suspect.is_interrupted)
+            return suspect not in blocks and (suspect.state is ENDED or suspect.is_repeating or suspect.is_interrupted)
 
         while True:
             with anyio.move_on_after(CLOSE_GRACE_S):
                 await self.until(has_ended)
                 return
-            if self.now() >= gives_way_at:
-                self.isolation.end_exclusion()
-            if suspect in blocks or suspect.state is SETTLING:
-                continue
-            is_asked_for_more = self._takers or self._changed.statistics().tasks_waiting
-            if suspect.state is WAITING or is_asked_for_more or self.now() >= gives_way_at:
+            if suspect.waits:
                 return
+            if suspect.state is WAITING and isolation.is_exclusive and len(isolation.runners) > 1:
+                return  # nobody has asked for it
+            if suspect.state is RUNNING and suspect not in blocks:
+                isolation.end_exclusion()
+                if self._takers:
+                    return
 
     # Ending
 

@@ -15,6 +15,7 @@ from trimq.client.outcomes import Ending, Outcome
 from trimq.client.time_limit import TimeLimit
 from trimq.client.timing import cancellation_test
 from trimq.client.unawaited import as_handler
+from trimq.client.waits import running_delivery
 from trimq.errors import BadRequest
 from trimq.message.retry import Failure
 
@@ -63,6 +64,7 @@ async def run_handlers(
             async for message in messages:
                 attempt: Attempt = message._home  # type: ignore[assignment]  # `attempt_of` would cost a call
                 attempt.is_in_run = True
+                running_delivery.set(attempt)
                 busy += 1
                 if busy == workers < concurrency:
                     add_workers()

@@ -23,7 +23,7 @@ from trimq.client.model import Queue, Received
 from trimq.client.options import INVISIBLE_MAX_S
 from trimq.client.outcomes import DONE, RELEASED, Ending, Outcome
 from trimq.client.pop_api import PopApi
-from trimq.client.runner import WAITING
+from trimq.client.runner import SETTLING, WAITING
 from trimq.client.timing import map_concurrently
 from trimq.errors import BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -178,6 +178,8 @@ class Lease(Attempt):
         if self.state is WAITING:
             self.awaits_start &= not is_last  # its start may be stored, so a timeout would bury it
             self._leases.release(self._leases.runner.withdraw_one(self))
+            if is_last:
+                await self.engine.until(lambda: self.state is not SETTLING)
 
     async def report_start(self) -> bool:
         """Tell the broker that a timeout is to use an attempt. Return False if the delivery has ended."""

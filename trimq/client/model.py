@@ -383,6 +383,8 @@ class Retry(Exception):
             a delay level (1 s, 5 s, 10 s, 30 s, 1 min, ...).
     """
 
+    after: timedelta | None = None  # for a subclass that does not call this constructor
+
     def __init__(self, reason: str = "", *, after: timedelta | None = None) -> None:
         super().__init__(reason)
         self.after = None if after is None else _pause(after)
@@ -394,6 +396,8 @@ class Suspend(Exception):
     The message is redelivered after the delay `after`. An ordered consumer pauses the whole queue meanwhile, like
     RocketMQ's SUSPEND_CURRENT_QUEUE_A_MOMENT.
     """
+
+    after = timedelta(seconds=1)
 
     def __init__(self, reason: str = "", *, after: timedelta = timedelta(seconds=1)) -> None:
         super().__init__(reason)
@@ -621,20 +625,22 @@ class Received(Message):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         outcome, is_stated = None, False  # as if it is cancelled, or the process is exiting
-        if error is None:
-            outcome = DONE
-            if self.attempt > 1 and not self._home.is_returned:
-                self._report_recovery()
-        elif isinstance(error, Exception):
-            outcome, is_stated = outcome_of(error), isinstance(error, _OUTCOMES)
-            if not is_stated:
-                self._report_failure(error)
         try:
-            await self._home.leave(self, outcome, is_stated=is_stated)
+            if error is None:
+                outcome = DONE
+                if self.attempt > 1 and not self._home.is_returned:
+                    self._report_recovery()
+            elif isinstance(error, Exception):
+                outcome, is_stated = outcome_of(error), isinstance(error, _OUTCOMES)
+                if not is_stated:
+                    self._report_failure(error)
         finally:
-            if self._operation is not None:
-                self._operation.end(None if isinstance(error, Suspend) else error)
-                object.__setattr__(self, "_operation", None)
+            try:
+                await self._home.leave(self, outcome, is_stated=is_stated)
+            finally:
+                if self._operation is not None:
+                    self._operation.end(None if isinstance(error, Suspend) else error)
+                    object.__setattr__(self, "_operation", None)
         return error is not None and outcome is not None
 
     def _report_failure(self, error: Exception) -> None:

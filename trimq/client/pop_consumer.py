@@ -114,7 +114,7 @@ class PopConsumer:
         """Whether a message has been released unseen since the last blocking poll."""
         self._loop = instance.loop
         self._refetches = 0
-        self._has_left = False
+        self._is_leaving = False
         self._since_ms = instance.clock.wall_ms()
         self._described = describe(options, options.topics, self._since_ms)
 
@@ -450,9 +450,9 @@ class PopConsumer:
 
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages. Only once."""
-        if self._has_left:
+        if self._is_leaving:
             return
-        self._has_left = True
+        self._is_leaving = True
         with anyio.move_on_after(CLOSE_GRACE_S, shield=True):
             await self._engine.until(lambda: not self._prefetching and not self._engine.runner.blocks)
         await self._leases.close()

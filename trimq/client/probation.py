@@ -20,9 +20,8 @@ from trimq.client.holds import Holds
 from trimq.client.model import Received
 from trimq.client.outcomes import Ending, Outcome, decide
 from trimq.client.queue_reader import QueueLease
-from trimq.client.runner import WAITING
 from trimq.logs import library_log
-from trimq.message.retry import Failure
+from trimq.message.retry import Failure, RetryPolicy
 
 __all__ = ["Probation"]
 
@@ -57,11 +56,7 @@ class Probation:
         self._holds = holds
         self._windows: dict[QueueLease, _Window] = {}
 
-    def admits(self, delivery: Candidate, lease: QueueLease, message: Received) -> bool:
-        offset = message.offset
-        if offset == lease.history.blamed and delivery.is_suspect:
-            self._engine.spawn(self._judge, delivery, lease, message)
-            return False
+    def admits(self, delivery: Candidate, lease: QueueLease, offset: int) -> bool:
         if offset >= lease.history.probation and not delivery.is_suspect:
             return True
         window = self._windows.setdefault(lease, _Window())
@@ -95,22 +90,17 @@ class Probation:
     async def _store(self, lease: QueueLease) -> bool:
         return not await self._holds.flush([lease.reader.queue])
 
-    async def _judge(self, suspect: Candidate, lease: QueueLease, message: Received) -> None:
-        """Dead-letter the suspect that was running at the last crash, if that has used its last attempt."""
-        attempt = message.attempt - 1
-        log.warning(
-            "a worker died while it processed this message",
-            extra={"topic": message.topic, "id": message.id, "queue": str(message.queue), "attempt": attempt},
-        )
-        crash = Outcome(Ending.RETRY, Failure(f"its worker died in attempt {attempt}"))
-        outcome = decide(crash, attempt, await self._engine.retries.policy(suspect.replica_group))
-        if suspect.state is not WAITING:
-            return
-        if outcome.ending is Ending.DEAD:
-            self._engine.bury(suspect, outcome)
-        else:
-            lease.history.blamed = None
-            self._engine.runner.offer([suspect])
+    def count_crash(self, suspect: Candidate, lease: QueueLease, message: Received, policy: RetryPolicy) -> None:
+        """Dead-letter a suspect whose last attempt was used by a crash."""
+        history, attempt = lease.history, message.attempt - 1
+        if history.blamed == message.offset:
+            facts = {"topic": message.topic, "id": message.id, "queue": str(message.queue), "attempt": attempt}
+            log.warning("a worker died while it processed this message", extra=facts)
+            history.blamed = None
+        if history.attempts.get(message.offset, 1) > 1:
+            outcome = decide(Outcome(Ending.RETRY, Failure(f"its worker died in attempt {attempt}")), attempt, policy)
+            if outcome.ending is Ending.DEAD:
+                self._engine.bury(suspect, outcome)
 
     async def name(self, suspect: Candidate, lease: QueueLease, offset: int) -> bool:
         """Store that a suspect is running, and return whether that has succeeded."""

@@ -31,7 +31,7 @@ from trimq.logs import library_log
 from trimq.message.names import retry_topic
 from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.properties import RETRIED_DLQ
-from trimq.message.retry import DELAY_MAX_S, Failure
+from trimq.message.retry import DELAY_MAX_S, Failure, RetryPolicy
 from trimq.wire.body.holds import Delay
 
 __all__ = ["Pushed", "QueueDelivery", "QueueSource"]
@@ -103,7 +103,7 @@ class QueueSource:
 
     def deliver_directly(self, message: Received, respond: Callable[[Outcome, float], None]) -> None:
         delivery = DirectDelivery(self.engine, message, respond)
-        self._runner.add({delivery: message})
+        self._runner.add_unoffered(delivery, message)
         self._runner.offer([delivery])
 
     def warn_unacknowledged(self) -> None:
@@ -210,7 +210,7 @@ class QueueSource:
         repeat = QueueDelivery(self, lease, again, None)
         repeat.is_repeat = True
         repeat.was_cancelled = earlier.was_cancelled and attempt == message.attempt
-        self._runner.add_repeat(earlier, repeat, again)
+        self._runner.add_unoffered(repeat, again, replacing=earlier)
         self.engine.spawn(self.offer_after, delay_s, repeat)
 
     async def offer_after(self, delay_s: float, delivery: QueueDelivery) -> None:
@@ -313,14 +313,19 @@ class QueueDelivery(Attempt):
         elif history.delayed is not None and history.delayed.offset == self.offset:  # by an earlier, ordered owner
             self.engine.spawn(source.offer_after, history.delayed.left_s(self.engine.instance.clock.wall_ms()), self)
         else:
-            return not (history.probation or self.is_suspect) or source.probation.admits(self, lease, message)
+            return not (history.probation or self.is_suspect) or source.probation.admits(self, lease, self.offset)
         return False
 
     def has_failed_here(self, message: Received) -> bool:
+        if self.is_suspect:
+            return False  # `count_crash` knows the reason
         found = message.all_properties
         is_retry = message.queue.topic == retry_topic(self.engine.group)
         was_popped = is_retry and FIRST_POP_TIME in found and RETRIED_DLQ not in found
         return was_popped or self.lease.history.attempts.get(self.offset, 1) > 1
+
+    def count_crash(self, message: Received, policy: RetryPolicy) -> None:
+        self._source.probation.count_crash(self, self.lease, message, policy)
 
     async def begin(self, *, is_last: bool) -> bool:
         if self.lease.reader.is_probing:
@@ -451,6 +456,11 @@ class DirectDelivery(Attempt):
         super().__init__(engine, None, is_suspect=False)
         _set_owner(message, self)
         self._respond: Callable[[Outcome, float], None] | None = respond
+        self._group = message.queue.group
+
+    @property
+    def replica_group(self) -> str:
+        return self._group
 
     def interrupted(self) -> None:
         self.engine.end(self)  # the broker's request times out

@@ -27,6 +27,7 @@ from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
 from trimq.client.model import BodyReader, DeadLetter, Message, Receipt, Received, Suspend, outcome_of
 from trimq.client.outcomes import Ending, decide
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
+from trimq.client.waits import waiting_for_handler
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, RequestFailed, TrimqError
 from trimq.message import properties
 from trimq.message.compression import decompress
@@ -108,7 +109,7 @@ class PendingReplies:
             with anyio.CancelScope(deadline=deadline):
                 await self._be_reachable(message.topic)
             await send(message)
-            with anyio.CancelScope(deadline=deadline):
+            with anyio.CancelScope(deadline=deadline), waiting_for_handler():
                 await waiting.done.wait()
         finally:
             del self._open[number]

@@ -38,6 +38,8 @@ IN_PLACE_DELAY_S: Final = 1.0
 """The default retry delay for ordered consumers (RocketMQ's suspendCurrentQueueTimeMillis)."""
 POLICY_TTL_S: Final = 5.0
 POLICY_TIMEOUT_S: Final = 3.0
+_UNKNOWN: Final = RetryPolicy(max_attempts=None)
+"""It has no limit, so that no message is dead-lettered too early."""
 _DEAD_LETTER: Final = -1
 """The delay level that dead-letters a message."""
 
@@ -94,14 +96,17 @@ class Retries:
             policy = replace(policy, delays=(IN_PLACE_DELAY_S,) if self._options.in_queue_order else DEFAULT_DELAYS)
         return policy
 
+    def is_known(self, replica_group: str) -> bool:
+        """Return whether a replica group has ever told its policy."""
+        return self._policies.get(replica_group, (0, _UNKNOWN))[1] is not _UNKNOWN
+
     def is_outdated(self, replica_group: str) -> bool:
         """Return whether a replica group's policy could not be refreshed."""
         return replica_group in self._outdated
 
     async def _group_policy(self, name: str, must_be_current: bool) -> RetryPolicy:
         now = anyio.current_time()
-        # While the policy is unknown, assume no limit, so that no message is dead-lettered too early.
-        expires, policy = self._policies.get(name, (now, RetryPolicy(max_attempts=None)))
+        expires, policy = self._policies.get(name, (now, _UNKNOWN))
         if expires <= now or (must_be_current and name in self._outdated):
             deadline = None if must_be_current else now + POLICY_TIMEOUT_S
             try:

@@ -1,10 +1,10 @@
 """The table of a consumer's deliveries, which decides what may start. It does no I/O and reads no clock.
 
-    WAITING ──start──► RUNNING ──settle──► SETTLING ──end──► DONE
+    WAITING ──start──► RUNNING ──settle──► SETTLING ──end──► ENDED
        │      ◄──put_back──┘   ◄──reopen──┘
-       └──withdraw──► DONE
+       └──withdraw──► ENDED
 
-A *lane* is a queue, an order key or a lite topic. Its deliveries start one at a time, each when the one before is done.
+A *lane* is a queue, an order key or a lite topic. Its deliveries start one at a time, each after the one before.
 
 A *suspect* was in a handler when its worker died. The suspects of one process take turns, so that the next crash can
 be blamed on one of them. Nothing runs beside a suspect's last attempt, so that no other message's crash buries it.
@@ -26,11 +26,11 @@ class State(Enum):
     """The application has it."""
     SETTLING = auto()
     """Its outcome is being stored."""
-    DONE = auto()
+    ENDED = auto()
     """The consumer does nothing more about it, unless the application still settles it."""
 
 
-WAITING, RUNNING, SETTLING, DONE = State
+WAITING, RUNNING, SETTLING, ENDED = State
 
 
 class Delivery:
@@ -40,12 +40,14 @@ class Delivery:
     until the next garbage collection.
     """
 
-    __slots__ = ("is_suspect", "lane", "state")
+    __slots__ = ("is_suspect", "lane", "state", "waits")
 
     def __init__(self, lane: Hashable | None = None, *, is_suspect: bool = False) -> None:
         self.state = WAITING
         self.lane = lane
         self.is_suspect = is_suspect
+        self.waits = 0
+        """The number of other handlers that its handler is waiting for."""
 
 
 D = TypeVar("D", bound=Delivery)
@@ -71,11 +73,13 @@ class Isolation:
         self.end_exclusion()
 
     def has_blocks(self) -> bool:
-        return any(runner.blocks for runner in self.runners)
+        """Return whether a block is running, and not just waiting for another."""
+        return any(not delivery.waits for runner in self.runners for delivery in runner.blocks)
 
     def has_running(self) -> bool:
         """Return whether the application has a message without an outcome, even outside a block."""
-        return any(delivery.state is RUNNING for runner in self.runners for delivery in runner.active)
+        active = (delivery for runner in self.runners for delivery in runner.active)
+        return any(delivery.state is RUNNING and not delivery.waits for delivery in active)
 
 
 class Runner(Generic[D, M]):
@@ -122,12 +126,12 @@ class Runner(Generic[D, M]):
             count += 1
         self._on_ready(count)
 
-    def add_repeat(self, earlier: D, repeat: D, message: M) -> None:
-        """Add the next delivery of a message, in the earlier one's place in its lane. It waits for `offer`."""
-        self.waiting[repeat] = message
-        if earlier.lane is not None:
-            repeat.lane, earlier.lane = earlier.lane, None
-            self._lanes[repeat.lane][0] = repeat
+    def add_unoffered(self, delivery: D, message: M, *, replacing: D | None = None) -> None:
+        """Add a delivery that waits for `offer`. It takes over the place of the message's earlier one in its lane."""
+        self.waiting[delivery] = message
+        if replacing is not None and replacing.lane is not None:
+            delivery.lane, replacing.lane = replacing.lane, None
+            self._lanes[delivery.lane][0] = delivery
 
     def offer(self, deliveries: Sequence[D], *, first: bool = True) -> None:
         """Have `next` return these again, in this order, unless they have stopped waiting."""
@@ -190,7 +194,7 @@ class Runner(Generic[D, M]):
             if first.state is not WAITING:
                 continue
             for delivery in [first] if first.lane is None else self._cut_lane(first):
-                delivery.state, delivery.lane = DONE, None
+                delivery.state, delivery.lane = ENDED, None
                 withdrawn[delivery] = self.waiting.pop(delivery)
         return withdrawn
 
@@ -252,10 +256,10 @@ class Runner(Generic[D, M]):
             delivery.state = RUNNING
 
     def end(self, delivery: D) -> None:
-        if delivery.state is DONE:
+        if delivery.state is ENDED:
             return
         del (self.waiting if delivery.state is WAITING else self.active)[delivery]
-        delivery.state = DONE
+        delivery.state = ENDED
         if delivery.lane is not None:
             self.leave_lane(delivery)
 
@@ -263,5 +267,5 @@ class Runner(Generic[D, M]):
         return any(delivery.state is SETTLING for delivery in self.active)
 
     def overdue(self, entered_before: float) -> list[D]:
-        """Return the deliveries without an outcome whose blocks are older than this."""
-        return [each for each, entered in self.blocks.items() if entered < entered_before and each.state is RUNNING]
+        """Return the deliveries whose blocks are older than this."""
+        return [delivery for delivery, entered in self.blocks.items() if entered < entered_before]

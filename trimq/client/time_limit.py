@@ -22,6 +22,7 @@ from trimq.client.attempt import Attempt, attempt_of
 from trimq.client.engine import Engine
 from trimq.client.model import Received
 from trimq.client.outcomes import Ending, Outcome
+from trimq.client.runner import RUNNING
 from trimq.client.timing import EventLoop
 from trimq.logs import library_log
 from trimq.message.retry import Failure
@@ -42,16 +43,16 @@ def _exceeded(limit_s: float) -> TimeoutError:
     return TimeoutError(f"in its handler for more than {limit_s:g} s")
 
 
-def give_up(attempt: Attempt, message: Received, limit_s: float) -> None:
-    """Count the attempt of a handler that is still running as failed. Its block then ends without an outcome."""
-    if attempt.is_returned:
-        return
-    log.warning(
-        "handler timed out and cannot be stopped, so it may still be running when its message is redelivered",
-        extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
-    )
+def give_up(attempt: Attempt, limit_s: float) -> None:
+    """Stop waiting for a handler that is still running. Unless it has an outcome, its attempt has failed."""
     engine = attempt.engine
-    attempt.settle_soon(message, Outcome(Ending.RETRY, Failure.of(_exceeded(limit_s))))
+    if attempt.state is RUNNING:
+        message = engine.runner.active[attempt]
+        log.warning(
+            "handler timed out and cannot be stopped, so it may still be running when its message is redelivered",
+            extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
+        )
+        attempt.settle_soon(message, Outcome(Ending.RETRY, Failure.of(_exceeded(limit_s))))
     engine.runner.blocks.pop(attempt, None)
     engine.notify()
 
@@ -62,7 +63,7 @@ async def watch_blocks(engine: Engine[Any], limit_s: float) -> None:
         await anyio.sleep(min(limit_s / 4, 60.0))
         for attempt in engine.runner.overdue(engine.now() - limit_s - grace_s(limit_s)):
             if attempt.has_time_limit:
-                give_up(attempt, engine.runner.active[attempt], limit_s)
+                give_up(attempt, limit_s)
 
 
 class _Timer:
@@ -157,7 +158,7 @@ class TimeLimit:
                 if timer.scope.cancel_called:
                     timer.due = inf
                     assert timer.message is not None
-                    give_up(attempt_of(timer.message), timer.message, self._limit_s)
+                    give_up(attempt_of(timer.message), self._limit_s)
                     timer.waiting.cancel()
                 else:
                     timer.due = now + grace_s(self._limit_s)

@@ -33,14 +33,17 @@ class _Attempt:
 
     def outcome(self) -> object:
         """Return the result, or raise the error. The first of a group of like errors stands for all."""
-        error = self.error
-        while isinstance(error, BaseExceptionGroup) and _are_alike(error.exceptions):
-            error = error.exceptions[0]
-        if error is not None and _would_stop_worker(error):
-            raise RuntimeError(f"the task raised {type(error).__name__}: {error}") from error
-        if error is not None:
-            raise error
-        return self._result
+        error, self.error = self.error, None
+        try:
+            while isinstance(error, BaseExceptionGroup) and _are_alike(error.exceptions):
+                error = error.exceptions[0]
+            if error is not None and _would_stop_worker(error):
+                raise RuntimeError(f"the task raised {type(error).__name__}: {error}") from error
+            if error is not None:
+                raise error
+            return self._result
+        finally:
+            del error  # its traceback has this frame, and that cycle would keep the job's locals
 
 
 def _are_alike(errors: Sequence[BaseException]) -> bool:

@@ -16,6 +16,7 @@ from trimq.client.client import Client
 from trimq.client.connection import Instance, unacknowledged
 from trimq.client.model import Message, MessageFields, Receipt, SendStatus
 from trimq.client.unawaited import noted
+from trimq.client.waits import waiting_for_handler
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import RESULTS_SUFFIX
@@ -162,7 +163,7 @@ class Definition:
         readers, topic = client.instance.feature(_ClientState).readers, self.settings.results_topic
         if topic not in readers:
             readers[topic] = ResultReader(client, topic)
-        with waiting_for_result(self.settings.topic, client.instance):
+        with waiting_for_result(self.settings.topic, client.instance), waiting_for_handler():
             outcome = await readers[topic].wait(job)
             if (reported := outcome.same_as or job) != job:
                 outcome = await readers[topic].wait(reported)
