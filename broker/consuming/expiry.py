@@ -253,6 +253,11 @@ class LeaseExpiry(Component):
         group = self._admission.view.tables.groups.by_id[cursor.gid]  # a deleted group has no leases
         policy = self._subscriptions.pop_policy(group, read_topic(record, group.name))
         state = transition(_EVENTS[lease.state], record.reconsume_times + lease.failures + 1, policy)
+        if isinstance(state, Redeliver) and lease.suspect and lease.state is LeaseState.STARTED:
+            log.warning(
+                "a consumer went silent while it processed this message, which has used an attempt",
+                extra={"group": group.name, "topic": read_topic(record, group.name), "id": _id_of(record)},
+            )
         if isinstance(state, Redeliver) and cursor.stays(lease, failed=uses_attempt(lease)):
             cursor.requeue(change, [offset], failed=uses_attempt(lease))
             return []

@@ -3,11 +3,12 @@
 import gc
 import logging
 import weakref
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import wraps
 from inspect import Parameter, Signature, signature
 from math import inf
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from tests.client.helpers.jobs import ADMIN
 from tests.client.helpers.kinds import ATTEMPTS, KINDS, Service, open_consumer, taking
 from trimq import DeadLetter, Retry, RetryPolicy, Start, Suspend
 from trimq.app import App
+from trimq.client.waits import waiting_for_handler
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, run_simulation
 
@@ -370,6 +372,41 @@ async def test_messages_that_kill_their_process_at_once_each_become_one_dead_let
         await service.sim.until(lambda: not worker.up, 70)  # noqa: B023
     assert sorted(await service.dead_letters()) == [0, 1]
     assert max(run.attempt for run in service.runs) == ATTEMPTS
+
+
+@pytest.mark.parametrize("before", ["waits", "takes long"])
+@for_every_kind(lambda kind: kind in (KINDS["push"], KINDS["pop"]))
+async def test_a_crash_counts_whatever_its_handler_has_done_before(service, before, caplog):
+    async def kill(number, message):
+        with waiting_for_handler("a job of another process") if before == "waits" else nullcontext():
+            await trio.sleep(7 if before == "waits" else 40)
+        await service.sim.processes[-1].kill()
+
+    service.work = kill
+    await service.send([0])
+    with patch("trimq.client.engine.ALONE_MAX_S", 30):
+        for _ in range(ATTEMPTS + 3):
+            worker = await service.start()
+            await service.sim.until(lambda: not worker.up, 110)  # noqa: B023
+    assert (service.attempts(0), await service.dead_letters()) == ([1, 1, 1, 2, 3], [0])
+    assert caplog.text.count("which has used an attempt") >= ATTEMPTS - 1
+
+
+@for_every_kind(lambda kind: kind.opener == "task")
+async def test_a_suspect_that_waits_for_another_process_is_not_blamed_for_a_crash(service):
+    async def work(number, message):
+        if number == 0:
+            await trio.sleep(1)
+            await service.sim.processes[-1].kill()
+        with waiting_for_handler("a job of another process"):
+            await trio.sleep(20)
+
+    service.work = work
+    await service.send([1, 0])
+    for _ in range(ATTEMPTS + 3):
+        worker = await service.start()
+        await service.sim.until(lambda: not worker.up, 110)  # noqa: B023
+    assert (await service.dead_letters(), list(service.finished), set(service.attempts(1))) == ([0], [1], {1})
 
 
 @for_every_kind(lambda kind: kind.opener == "pop")

@@ -39,7 +39,7 @@ class Attempt(Candidate):
     __slots__ = ("engine", "has_time_limit", "is_in_run", "outcome")
 
     def __init__(self, engine: Engine[Any], lane: Hashable | None, is_suspect: bool) -> None:
-        self.state, self.lane, self.is_suspect, self.waits = WAITING, lane, is_suspect, 0  # `super` would cost a call
+        self.state, self.lane, self.is_suspect, self.waits = WAITING, lane, is_suspect, ()  # `super` would cost a call
         self.engine = engine
         self.outcome: Outcome | None = None
         """While it is running, this is one that the application has tried to store in vain."""

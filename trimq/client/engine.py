@@ -242,9 +242,9 @@ class Engine(Generic[A]):
             prepared.set()
             if may_start:
                 self.runner.clear(suspect)
-                with anyio.move_on_after(ALONE_MAX_S):
-                    await self._wait_for_handler(suspect)
-            self.isolation.end_exclusion()
+                await self._wait_for_handler(suspect)
+            if self.isolation.turn is suspect:
+                self.isolation.end_exclusion()
             with anyio.move_on_after(LATE_OUTCOME_S):
                 if is_last:  # until its outcome is stored, the next suspect's crash would bury it
                     await self.until(lambda: suspect.state is not SETTLING)
@@ -261,8 +261,8 @@ class Engine(Generic[A]):
             await anyio.sleep(POLL_S)  # they may belong to other consumers
 
     async def _wait_for_handler(self, suspect: A) -> None:
-        """Wait until its block has ended, or until it keeps others waiting although it may not be running."""
-        blocks, isolation = self.runner.blocks, self.isolation
+        """Wait for as long as a crash is to be blamed on it. Meanwhile it gives way to what it must not hold up."""
+        blocks, isolation, began = self.runner.blocks, self.isolation, self.now()
 
         def has_ended() -> bool:
             return suspect not in blocks and (suspect.state is ENDED or suspect.is_repeating or suspect.is_interrupted)
@@ -271,14 +271,26 @@ class Engine(Generic[A]):
             with anyio.move_on_after(CLOSE_GRACE_S):
                 await self.until(has_ended)
                 return
-            if suspect.waits:
-                return
-            if suspect.state is WAITING and isolation.is_exclusive and len(isolation.runners) > 1:
+            if isolation.turn is not suspect:
+                continue
+            is_overdue = self.now() >= began + ALONE_MAX_S
+            is_outside_block = suspect.state is RUNNING and suspect not in blocks
+            keeps_others_waiting = isolation.is_exclusive and len(isolation.runners) > 1
+            if suspect.state is WAITING and (keeps_others_waiting or is_overdue):
                 return  # nobody has asked for it
-            if suspect.state is RUNNING and suspect not in blocks:
+            if is_outside_block and self._takers:
+                return  # the application has gone on
+            if is_overdue or is_outside_block or suspect.waits:
                 isolation.end_exclusion()
-                if self._takers:
-                    return
+            if self._holds_up_a_suspect(suspect, is_overdue=is_overdue):
+                self.runner.end_turn(suspect)
+
+    def _holds_up_a_suspect(self, suspect: A, *, is_overdue: bool) -> bool:
+        """Return whether another waits for the turn too long, or is one that this suspect may be waiting for."""
+        if not (is_overdue or suspect.waits):
+            return False
+        others = {message.id for message in self.isolation.waiting_suspects()}
+        return bool(others if is_overdue else others & self.isolation.awaited())
 
     # Ending
 

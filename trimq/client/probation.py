@@ -116,9 +116,10 @@ class Probation:
         lease.history.running, window.is_unavailable = None, True
         return False
 
-    async def clear(self, lease: QueueLease, *, patiently: bool) -> None:
-        """Store that no suspect is running. Even a request that has failed may have named one."""
-        was_running, lease.history.running = lease.history.running is not None, None
+    async def clear(self, lease: QueueLease, offset: int, *, patiently: bool) -> None:
+        """Store that a suspect is not running. Even a request that has failed may have named it."""
+        if was_running := lease.history.running == offset:
+            lease.history.running = None
         if patiently:
             while not await self._store(lease):  # noqa: ASYNC110
                 await anyio.sleep(RETRY_S)

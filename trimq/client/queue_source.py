@@ -334,7 +334,7 @@ class QueueDelivery(Attempt):
         return await self._source.probation.name(self, self.lease, self.offset)
 
     async def end_turn(self, *, is_last: bool) -> None:
-        await self._source.probation.clear(self.lease, patiently=is_last)
+        await self._source.probation.clear(self.lease, self.offset, patiently=is_last)
 
     def interrupted(self) -> None:
         self._source.has_been_used = True

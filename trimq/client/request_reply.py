@@ -109,7 +109,7 @@ class PendingReplies:
             with anyio.CancelScope(deadline=deadline):
                 await self._be_reachable(message.topic)
             await send(message)
-            with anyio.CancelScope(deadline=deadline), waiting_for_handler():
+            with anyio.CancelScope(deadline=deadline), waiting_for_handler(message.id):
                 await waiting.done.wait()
         finally:
             del self._open[number]

@@ -46,8 +46,8 @@ class Delivery:
         self.state = WAITING
         self.lane = lane
         self.is_suspect = is_suspect
-        self.waits = 0
-        """The number of other handlers that its handler is waiting for."""
+        self.waits: tuple[str, ...] = ()
+        """The ids of the messages whose handlers its own is waiting for."""
 
 
 D = TypeVar("D", bound=Delivery)
@@ -75,6 +75,15 @@ class Isolation:
     def has_blocks(self) -> bool:
         """Return whether a block is running, and not just waiting for another."""
         return any(not delivery.waits for runner in self.runners for delivery in runner.blocks)
+
+    def waiting_suspects(self) -> list[Any]:
+        """Return the messages that wait for the turn."""
+        waiting = (pair for runner in self.runners for pair in runner.waiting.items())
+        return [message for delivery, message in waiting if delivery.is_suspect and delivery is not self.turn]
+
+    def awaited(self) -> set[str]:
+        """Return the ids of the messages that handlers are waiting for."""
+        return {id for runner in self.runners for delivery in runner.blocks for id in delivery.waits}
 
     def has_running(self) -> bool:
         """Return whether the application has a message without an outcome, even outside a block."""
@@ -174,7 +183,8 @@ class Runner(Generic[D, M]):
         if self._cleared is suspect:
             self._cleared = None
             self._suspects.appendleft(suspect)
-        self._isolation.end_turn()
+        if self._isolation.turn is suspect:
+            self._isolation.end_turn()
 
     def withdraw(self, is_unwanted: Callable[[D], object]) -> dict[D, M]:
         """End the waiting deliveries for which this is true, and those behind them in their lanes. Return them."""

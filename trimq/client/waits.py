@@ -15,11 +15,12 @@ running_delivery: ContextVar[Delivery | None] = ContextVar("running_delivery", d
 
 
 @contextmanager
-def waiting_for_handler() -> Iterator[None]:
-    """Wrap a wait for a job's result or a reply."""
+def waiting_for_handler(message_id: str) -> Iterator[None]:
+    """Wrap a wait for a job's result or a request's reply."""
     delivery = running_delivery.get() or Delivery()
-    delivery.waits += 1
+    delivery.waits += (message_id,)
     try:
         yield
     finally:
-        delivery.waits -= 1
+        at = delivery.waits.index(message_id)
+        delivery.waits = delivery.waits[:at] + delivery.waits[at + 1 :]

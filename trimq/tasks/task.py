@@ -163,7 +163,7 @@ class Definition:
         readers, topic = client.instance.feature(_ClientState).readers, self.settings.results_topic
         if topic not in readers:
             readers[topic] = ResultReader(client, topic)
-        with waiting_for_result(self.settings.topic, client.instance), waiting_for_handler():
+        with waiting_for_result(self.settings.topic, client.instance), waiting_for_handler(job):
             outcome = await readers[topic].wait(job)
             if (reported := outcome.same_as or job) != job:
                 outcome = await readers[topic].wait(reported)
