@@ -172,7 +172,8 @@ class Application:
         async with self.app.open(), AsyncExitStack() as stack:
             consumers = []
             for topic, service in self._own_consumers.items():
-                await self.app.mq.admin.set_retry_policy(topic, self._policy)
+                set_policy = partial(self.app.mq.admin.set_retry_policy, topic, self._policy)
+                await self._stage.operator.command("a retry policy", set_policy)
                 consumers.append((await stack.enter_async_context(self._open_consumer(topic, service)), service))
             async with trio.open_nursery() as nursery:
                 for consumer, service in consumers:

@@ -130,13 +130,18 @@ class Promote(GroupEvent):
         node = slave.replicas()[0].replicator.status().node_id
         await leader.kill(power=True)
         await trio.sleep(1)
-
-        async def promote() -> None:
-            if stage.sim.leader(leader.group) is None:
-                await stage.operator.mq.admin.promote_master(leader.group, node)
-
-        await stage.operator.insist("a promotion", promote)
+        await _promote(stage, leader.group, node)
         await leader.start()
+
+
+async def _promote(stage: Stage, group: str, node: str) -> None:
+    """Promote a node, unless the replica group gets a master by itself."""
+
+    async def promote() -> None:
+        if stage.sim.leader(group) is None:
+            await stage.operator.mq.admin.promote_master(group, node)
+
+    await stage.operator.insist("a promotion", promote)
 
 
 @event(weight=5)
@@ -202,10 +207,7 @@ class Outage(BrokerEvent):
         for group in groups:
             if stage.sim.leader(group) is None:
                 statuses = [each.replicas()[0].replicator.status() for each in stage.cluster.machines[group]]
-                longest = max(statuses, key=lambda status: status.last)
-                await stage.operator.insist(
-                    "a promotion", partial(stage.operator.mq.admin.promote_master, group, longest.node_id)
-                )
+                await _promote(stage, group, max(statuses, key=lambda status: status.last).node_id)
 
 
 @event(weight=5)

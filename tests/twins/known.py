@@ -85,16 +85,14 @@ def producer_keeps_the_queues_that_it_has_guessed(case: Case) -> bool:
     return case.has_changed_queue and case.job.topic in case.journal.creations and was_hindered
 
 
-@known("directory", ("failed start", "stalled", "topic"))
+@known("directory", ("failed start", "failed send", "stalled", "topic"))
 def send_creates_a_tasks_deleted_topic_as_a_plain_one(case: Case) -> object:
     if case.field == "topic":
         shares = case.difference.disturbed.value.values() if case.difference.disturbed else ()
         is_a_tasks = any(job.service.is_task for job in case.journal.jobs_of(case.subject))
         return is_a_tasks and any(not share.attributes for share in shares) and case.happened(events.DeleteTopic)
-    starts = [entry for (field, _), entry in case.journal.entries.items() if field == "failed start"]
-    if case.field == "stalled":
-        return any("exists with no priorities" in each.detail for each in starts)
-    return "exists with no priorities" in case.detail
+    entries = case.journal.entries.values() if case.field == "stalled" else [case.difference.entry]
+    return any("exists with no priorities" in each.detail for each in entries) and case.happened(events.DeleteTopic)
 
 
 @known("directory", ("failed send",))
@@ -153,6 +151,17 @@ def new_queues_reorder_an_ordered_task(case: Case) -> object:
 def key_goes_back_and_forth_after_new_queues(case: Case) -> object:
     changes = case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
     return case.has_changed_queue and any(moves_of_the_key(case, each) > 1 for each in changes)
+
+
+@known("directory", ("moved key",))
+def outage_delays_a_keys_move_to_new_queues(case: Case) -> bool:
+    """The producer's 60 s begin when it sees the queues."""
+    changes = case.happened(events.AddQueues)
+    outages = case.long_outages(within_s=ROUTES_SETTLE_S)
+    was_hidden = any(
+        each.overlaps(change.start, change.end + ROUTES_SETTLE_S) for each in outages for change in changes
+    )
+    return was_hidden and case.has_changed_queue and not any(moves_of_the_key(case, each) for each in changes)
 
 
 # One position

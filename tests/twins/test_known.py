@@ -73,6 +73,14 @@ EXAMPLES = {
     "key goes back and forth after new queues": program(
         ONE, POP_BY_KEY, Send(count=8), AddQueues(after_s=0.5), Wait(), Send(count=8, idempotent=True), Send(count=8)
     ),
+    "outage delays a keys move to new queues": program(
+        ONE,
+        POP_BY_KEY,
+        Send(count=40, keys=3, sender="patient", apart_s=4),
+        AddQueues(after_s=0.5),
+        Wait(),
+        Outage(seconds=40),
+    ),
     "slow handler stops its queue at a rebalance": program(
         ONE, PUSH, Send(count=8, takes_s=100), AddWorker(after_s=0.5), Wait(3), Send(count=8)
     ),
