@@ -86,19 +86,17 @@ class Peers(Component):
 
     @leader_task
     async def rise(self) -> None:
-        """Raise the group to each of the newest levels as soon as all replicas support it."""
-        for level in range(ops.LEVEL_7, self._config.max_feature_level + 1):
-            await self._rise_to(level)
-
-    async def _rise_to(self, level: int) -> None:
-        pause_s = FIRST_PAUSE_S
-        while True:
-            try:
-                await self.raise_level(level, f"feature level {level}")
-            except (Refused, OutcomeUnknown) as error:
-                log.debug("the feature level cannot rise yet", extra={"error": str(error)})
-            else:
-                return
+        """Raise the group to the newest level that all replicas support, until it is at the configured limit."""
+        limit, pause_s = self._config.max_feature_level, FIRST_PAUSE_S
+        while limit >= ops.LEVEL_7:
+            for level in range(limit, ops.LEVEL_7 - 1, -1):
+                try:
+                    await self.raise_level(level, f"feature level {level}")
+                except (Refused, OutcomeUnknown) as error:
+                    log.debug("the feature level cannot rise yet", extra={"error": str(error)})
+                else:
+                    if level == limit:
+                        return
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 

@@ -87,7 +87,7 @@ async def test_a_logical_queue_keeps_its_identity_through_a_move_but_not_through
 async def test_an_offsets_file_does_not_skip_messages_of_the_successor(
     sim: Simulation, tmp_path: Path, monkeypatch
 ) -> None:
-    async def inline(function, *args):  # the simulated clock would not wait for a thread
+    async def inline(function, *args, **_options):  # the simulated clock would not wait for a thread
         return function(*args)
 
     monkeypatch.setattr("anyio.to_thread.run_sync", inline)
