@@ -134,7 +134,7 @@ def master_without_its_slave(case: Case) -> object:
 
 @excuse(("failed call",), "logical-queues.md", "the command is interrupted, or a leader dies")
 def move_is_interrupted(case: Case) -> object:
-    return case.subject.startswith("move") and case.met(events.BrokerEvent)
+    return case.subject.startswith("move") and case.met(events.BrokerEvent, events.ResetConnections)
 
 
 @excuse(("failed start", "failed call"), "upgrade.md", "The level rises only if every replica has announced support")
