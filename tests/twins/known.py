@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import pairwise
 
 from broker.consuming.recovered_ends import RETURN_S
 from tests.twins import actions, events
 from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
 from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
 from tests.twins.trouble import CALM_WAIT_MAX_S
+
+LONG_POLL_S = 15.0
 
 
 @dataclass(frozen=True)
@@ -126,6 +129,18 @@ def restarted_name_server_is_believed(case: Case) -> object:
     return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers, within_s=1)
 
 
+@known("directory", ("topic",))
+def send_creates_a_second_copy_after_a_name_servers_restart(case: Case) -> bool:
+    """The name server has forgotten the replica group that has the topic, and is down."""
+    if not (case.difference.calm and case.difference.disturbed):
+        return False
+    calm, disturbed = case.values()
+    restarts = case.happened(events.RestartNameServers)
+    outages = [each for each in case.happened(events.Outage) if calm.keys() <= set(each.groups)]
+    was_forgotten = any(each.overlaps(restart.start, restart.end) for each in outages for restart in restarts)
+    return was_forgotten and calm.keys() < disturbed.keys() and all(disturbed[name] == calm[name] for name in calm)
+
+
 @known("directory", KEYS)
 def waiting_send_is_overtaken(case: Case) -> object:
     return case.has_changed_queue and case.next_job.stored < case.job.stored and case.groups_that_lost_their_keys()
@@ -180,6 +195,17 @@ def slow_handler_stops_its_queue_at_a_rebalance(case: Case) -> bool:
     ]
     excess_s = entry.value - CALM_WAIT_MAX_S if case.field == "late" else waited_too_long_s(case)
     return any(run.end - run.start >= excess_s for run in slow)
+
+
+@known("position", ("late",))
+def push_retry_waits_for_the_last_push_member(case: Case) -> bool:
+    """Its retry queue is assigned to a pop member, and no pop reads it while a push member exists."""
+    return any(
+        stop.overlaps(popped.start - LONG_POLL_S, popped.start)
+        for pushed, popped in pairwise(case.job.runs)
+        if popped.is_popped and not pushed.is_popped
+        for _, stop in case.journal.stops
+    )
 
 
 @known("position", ("untrue",))

@@ -58,6 +58,15 @@ EXAMPLES = {
         TWO, PUSH, Deploy(cron="0 0 1 1 *"), Outage(group=1, how="fail writes", seconds=100), Deploy()
     ),
     "restarted name server is believed": program(ONE, TASK, RestartNameServers(), Wait(0.3), Configure()),
+    "send creates a second copy after a name servers restart": program(
+        TWO,
+        Service("push", topic="in one group"),
+        Outage(seconds=20),
+        Wait(),
+        RestartNameServers(),
+        Wait(3),
+        Send(count=8, keys=0, sender="new"),
+    ),
     "waiting send is overtaken": program(
         TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
     ),
@@ -83,6 +92,14 @@ EXAMPLES = {
     ),
     "slow handler stops its queue at a rebalance": program(
         ONE, PUSH, Send(count=8, takes_s=100), AddWorker(after_s=0.5), Wait(3), Send(count=8)
+    ),
+    "push retry waits for the last push member": program(
+        TWO,
+        (Service("push", from_first=True), Service("pop", in_app=False)),
+        Send(service=1, takes_s=100),
+        Send(count=20, keys=0, behaviour="fails twice", apart_s=0.01),
+        Wait(3),
+        Deploy(workers=2, changes_mode=True),
     ),
     "new group gets more than its lag": program(ONE, PUSH, Send(count=8), Wait(8), AddGroup(first_by_pattern=True)),
     "lag omits a topic that was deleted": program(ONE, TASK, DeleteTopic(), Backlog(count=3, apart_s=0.4)),
