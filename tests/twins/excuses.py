@@ -280,7 +280,8 @@ def _less_has_happened(case: Case) -> bool:
 @excuse((*WORK, "lost"), "retention.md", "whether or not they were consumed")
 def expired(case: Case) -> bool:
     job = case.job
-    is_kept = job.service.is_task and case.program.layout.level >= 7
+    has_lost_its_topic = any(job.settled < each.end for each in case.happened(events.DeleteTopic))
+    is_kept = job.service.is_task and case.program.layout.level >= 7 and not has_lost_its_topic
     is_reset_when_done = job.round and any(run.outcome == "finished" for run in job.first_round)
     if is_kept and case.field != "stored result" and not is_reset_when_done:
         return False
