@@ -185,6 +185,7 @@ class AckPipeline:
         confirmed = await self.batcher.send([(each.topic, each.handle) for each in batch], deadline)
         for index in sorted(confirmed):
             batch[index].confirmed()
-        if rest := [each for index, each in enumerate(batch) if index not in confirmed]:
+        if len(confirmed) < len(batch):
+            rest = [each for index, each in enumerate(batch) if index not in confirmed]
             await map_concurrently(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
         del self._queue[: len(batch)]

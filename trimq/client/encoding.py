@@ -441,7 +441,11 @@ def _topic(record: Record, queue: Queue, properties: Mapping[str, str]) -> str:
 
 
 def _own(properties: dict[str, str]) -> dict[str, str]:
-    return {name: value for name, value in properties.items() if name not in _NOT_OWN}
+    own = {}
+    for name in properties:  # a comprehension would cost a call
+        if name not in _NOT_OWN:
+            own[name] = properties[name]
+    return own
 
 
 def _body(record: Record, queue: Queue) -> bytes:

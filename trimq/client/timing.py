@@ -10,7 +10,8 @@ Background tasks end with their block, and do not change the exception that the 
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+import types
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
@@ -188,6 +189,12 @@ class _FutureSleeper:
         return self._future
 
 
+@types.coroutine
+def _yield_to_asyncio() -> Generator[None, None, None]:
+    """What `asyncio.sleep(0)` awaits."""
+    yield
+
+
 class EventLoop:
     """The event loop functions that are called for every message, looked up once.
 
@@ -210,7 +217,7 @@ class EventLoop:
 
             loop = asyncio.get_running_loop()
             self.event, self.sleeper = asyncio.Event, partial(_FutureSleeper, loop)
-            self.now, self.checkpoint = loop.time, partial(asyncio.sleep, 0)
+            self.now, self.checkpoint = loop.time, _yield_to_asyncio
             self._running = asyncio.get_running_loop
             backend = getattr(anyio.lowlevel.current_token(), "backend_class", anyio)  # since AnyIO 4.11
             self._effective = backend.current_effective_deadline
