@@ -80,7 +80,7 @@ async def test_a_suspension_uses_no_attempt(service):
     await service.start()
     await service.until_finished([0], 10)
     assert service.attempts(0) == [1] * (ATTEMPTS + 1)
-    assert service.runs[-1].at - service.runs[0].at >= 2 * ATTEMPTS
+    assert round(service.runs[-1].at - service.runs[0].at, 9) >= 2 * ATTEMPTS
 
 
 @for_every_kind()

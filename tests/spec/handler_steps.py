@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from tests.spec.job_steps import JOB_STEPS
-from tests.spec.model import MAX_ATTEMPTS, PUSH, Message, Subscription, Violation
+from tests.spec.model import MAX_ATTEMPTS, Message, Subscription, Violation
 from tests.spec.stage import Stage, encode
 from tests.spec.steps import OnGroup, Sending, one_of, step
 from tests.spec.workers import Worker
@@ -35,7 +35,7 @@ class SendPoison(OnGroup):
         sub = stage.model.subscriptions[self.group]
         await stage.settle(sub)
         poison = await self._send(stage, sub)
-        deaths, most = 0, MAX_ATTEMPTS + (2 if sub.mode in PUSH else 1)
+        deaths, most = 0, MAX_ATTEMPTS + 2  # two crashes make it a suspect
 
         async def undecided() -> str:
             if not stage.poisoned(sub) and stage.model.may_be_dead(sub.owed[poison.number]):
