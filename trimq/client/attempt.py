@@ -31,6 +31,7 @@ log = library_log(__name__)
 OUTCOME_GRACE_S: Final = 3.0
 """The longest time for which an outcome delays its caller's cancellation."""
 REPEAT_AFTER_S: Final = 0.5
+"""The pause after an outcome could not be stored."""
 
 
 class Attempt(Candidate):

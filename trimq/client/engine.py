@@ -34,6 +34,7 @@ ALONE_MAX_S: Final = 900.0
 LATE_OUTCOME_S: Final = 300.0
 """How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
 POLL_S: Final = 0.05
+"""How often a suspect checks whether the other handlers of its process have ended."""
 
 
 class Candidate(Delivery):
