@@ -2,7 +2,7 @@
 
     from trimq.app import App
 
-    app = App()
+    app = App(name="shop")
 
     @app.task(timeout=30)
     async def bill(order_id: int, amount: Decimal) -> Invoice:
@@ -74,7 +74,7 @@ from trimq.message.names import DLQ_PREFIX, check_topic
 from trimq.message.retry import RetryPolicy
 from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
-from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
+from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, prefix_of, settings_of
 from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dispatcher
 from trimq.tasks.hooks import Hook
 from trimq.tasks.reading import ArgumentReader
@@ -166,6 +166,8 @@ class App:
 
     Args:
         namesrv: The name server addresses, as for `trimq.connect`.
+        name: Keeps its tasks apart from those of other applications: their topics and consumer groups start with
+            `name-`. It consists of letters, digits and `_`.
         shutdown_timeout: The number of seconds that running handlers get to finish when the application stops.
         connection: The other arguments of `trimq.connect`.
     """
@@ -174,12 +176,14 @@ class App:
         self,
         namesrv: str | Sequence[str] | None = None,
         *,
+        name: str | None = None,
         shutdown_timeout: float = 5.0,
         **connection: Unpack[ConnectOptions],
     ) -> None:
         if not shutdown_timeout >= 0:
             raise BadRequest(f"shutdown_timeout must be 0 or more seconds, got {shutdown_timeout}")
         self.namesrv = namesrv
+        self._prefix = prefix_of(name)
         self._connection = connection
         self._shutdown_timeout = shutdown_timeout
         self._groups: dict[str, Group] = {}
@@ -273,21 +277,28 @@ class App:
         if function is None:
             return partial(self.task, **options)
         refuse_generator(function)
-        task = Task[..., object](self, function, settings := settings_of(function, options), self._resources)
+        task = Task[..., object](self, function, settings_of(function, options, self._prefix), self._resources)
+        groups = {each: self._group_of(each, options) for each in (task._task, *task._task.former)}
+        for each, group in groups.items():
+            self._groups[each.settings.group] = group
+            self._tasks.append(each)
+        return task
+
+    def _group_of(self, task: Definition, options: TaskOptions) -> Group:
+        """Return the consumer group that runs a task. Raises `BadRequest`."""
+        settings = task.settings
         if settings.group in self._groups or any(known.settings.topic == settings.topic for known in self._tasks):
             raise BadRequest(
-                f"task {task._task.name} has the topic or consumer group of another handler",
+                f"task {task.name} has the topic or consumer group of another handler",
                 advice="give it its own with @app.task(topic=...)",
             )
-        shared: dict[str, Any] = {"start": Start.FIRST, "process_s": options.get("timeout")}
-        shared |= {"invisible": options["invisible"]} if "invisible" in options else {}
+        shared: dict[str, Any] = {"start": Start.FIRST, "process_s": settings.timeout_s}
+        shared |= {"invisible": settings.invisible_s} if settings.invisible_s is not None else {}
         shared |= {"ordered": "key"} if settings.ordered else {}
         group = Group(options.get("concurrency", 20), True, options.get("retry"), shared)
         _check_group(settings.topic, settings.group, group)
-        group.handlers[settings.topic] = Handler(function, EVERYTHING, None, task._task)
-        self._groups[settings.group] = group
-        self._tasks.append(task._task)
-        return task
+        group.handlers[settings.topic] = Handler(task.function, EVERYTHING, None, task)
+        return group
 
     def on(
         self,
@@ -404,6 +415,11 @@ class App:
         for task in self._tasks:
             for right, name in TaskWorker.needed_rights(task):
                 rights.setdefault(right, []).append(name)
+        if not self._prefix:
+            return rights
+        for right in "create", "send", "read", "use", "configure":  # also for the tasks of later versions
+            others = [name for name in rights.get(right, ()) if not name.startswith(self._prefix)]
+            rights[right] = [f"{self._prefix}*", *others]
         return rights
 
     # Running

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+import re
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
@@ -25,7 +26,7 @@ from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
 from trimq.tasks.rights import require_right_to_send
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 
-__all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
+__all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "prefix_of", "settings_of"]
 
 log = library_log(__name__)
 
@@ -40,15 +41,17 @@ class TaskOptions(TypedDict, total=False):
     """The options of `App.task`."""
 
     topic: str
-    """By default, the function's name."""
+    """By default, the function's name. In a named application, it gets that name as a prefix."""
     group: str
-    """The consumer group. By default, the topic's name."""
-    timeout: float
+    """The consumer group, which gets the same prefix. By default, the topic's name."""
+    formerly: str | Sequence[str] | Mapping[str, str]
+    """The whole names of its earlier topics, whose jobs still run. A mapping also gives their consumer groups."""
+    timeout: float | timedelta
     """The seconds after which an attempt is cancelled, and has failed. By default there is no limit."""
     retry: RetryPolicy
     concurrency: int
     """The most jobs that run at once in one process, 20 by default."""
-    invisible: float
+    invisible: float | timedelta
     """The seconds after which the job of a worker that has died runs again, 60 by default."""
     results: bool
     """Whether results are stored. By default they are if the return annotation is other than None."""
@@ -72,7 +75,16 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
 
 
-def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSettings:
+def prefix_of(name: object) -> str:
+    """Return how the names of an application's topics and groups start. No prefix starts with another."""
+    if name is None:
+        return ""
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_]+", name):
+        raise BadRequest(f"an application cannot have the name {name!r:.60}", advice="use letters, digits and _")
+    return f"{name}-"
+
+
+def settings_of(function: Callable[..., object], options: TaskOptions, prefix: str = "") -> TaskSettings:
     """Apply the defaults. Raises `BadRequest`."""
     if not callable(function):
         raise BadRequest(f"@app.task takes keyword options only, got {function!r:.60}", advice="write topic=...")
@@ -80,30 +92,50 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
     if "topic" not in options and not (name.isascii() and name.isidentifier()):
         raise BadRequest(f"{function!r:.60} has no name that a topic can have", advice="write @app.task(topic=...)")
     topic = check_topic(options.get("topic", name))
-    group, priorities = options.get("group", topic), options.get("priorities")
+    group = check_group(options.get("group", topic))
+    priorities = options.get("priorities")
     if priorities is not None and priorities not in range(2, PRIORITIES_MAX + 1):
         raise BadRequest(f"priorities must be 2 to {PRIORITIES_MAX}, got {priorities!r}")
-    for option in "timeout", "invisible":
-        seconds = options.get(option)
-        if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
-            raise BadRequest(f"{option} must be a positive number of seconds, got {seconds!r}")
     if priorities is not None and options.get("ordered"):
         raise BadRequest("a task cannot have both priorities and an order")
     if "zone" in options and "cron" not in options:
         raise BadRequest("zone has no effect without cron")
     settings = TaskSettings(
-        topic=topic,
-        group=group,
+        topic=prefix + topic,
+        group=prefix + group,
         results=options.get("results"),
         priorities=priorities,
         ordered=options.get("ordered", False),
         until_done=options.get("until_done", True),
         cron=options.get("cron"),
         zone=options.get("zone", "UTC"),
+        timeout_s=_seconds("timeout", options.get("timeout")),
+        invisible_s=_seconds("invisible", options.get("invisible")),
+        formerly=_former_names(options.get("formerly", ())),
     )
+    if settings.formerly and settings.ordered:
+        advice = "stop its senders, wait until its jobs are done, and then rename it"
+        raise BadRequest("the jobs of an ordered task would overtake those under its former name", advice=advice)
+    names = [(settings.topic, settings.group), *settings.formerly]
+    if any(len(set(column)) < len(names) for column in zip(*names, strict=True)):
+        raise BadRequest(f"formerly repeats a topic or consumer group of task {settings.topic}")
     check_topic(settings.results_topic)
     check_group(settings.results_group)
     return settings
+
+
+def _seconds(option: str, given: object) -> float | None:
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if seconds is None or (isinstance(seconds, int | float) and seconds > 0):
+        return seconds
+    raise BadRequest(f"{option} must be a positive number of seconds or a timedelta, got {given!r}")
+
+
+def _former_names(given: str | Sequence[str] | Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    if isinstance(given, str):
+        given = [given]
+    groups = given if isinstance(given, Mapping) else {topic: topic for topic in given}
+    return tuple((check_topic(topic), check_group(group)) for topic, group in groups.items())
 
 
 class TaskWorker:

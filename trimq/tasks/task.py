@@ -49,7 +49,7 @@ class Host(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskSettings:
-    """The arguments of `App.task` that its consumer does not use."""
+    """The validated arguments of `App.task`."""
 
     topic: str
     group: str
@@ -59,6 +59,10 @@ class TaskSettings:
     until_done: bool
     cron: str | None
     zone: str
+    timeout_s: float | None = None
+    invisible_s: float | None = None
+    formerly: tuple[tuple[str, str], ...] = ()
+    """The topics and consumer groups of its earlier names."""
 
     @property
     def results_topic(self) -> str:
@@ -93,6 +97,11 @@ class Definition:
         for parameter in inspect.signature(function).parameters.values():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise BadRequest(f"task {self.name} cannot have {parameter}", advice="name each parameter")
+        self.former = [
+            Definition(host, function, replace(settings, topic=topic, group=group, cron=None, formerly=()), resources)
+            for topic, group in settings.formerly
+        ]
+        """The same task under its earlier names. Workers run their jobs too, and cancel their schedules."""
 
     @cached_property
     def arguments(self) -> Arguments:
