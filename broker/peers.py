@@ -127,17 +127,21 @@ class Peers(Component):
                 )
                 await self._admission.apply([replace(topic.op, attributes=without_limits(topic.op.attributes))])
 
-    async def require_level_7(self, feature: str) -> None:
-        """Raise `Refused` unless the replica group is at level 7. A new one gets a moment to reach it."""
-        with trio.move_on_after(REQUEST_TIMEOUT_S):
-            while self._admission.view.tables.settings.feature_level < ops.LEVEL_7:  # noqa: ASYNC110  (it is rare)
+    async def require_level(self, level: int, feature: str) -> None:
+        """Raise `Refused` unless the replica group is at a level from 7 on. A new one gets a moment to reach it."""
+        with trio.move_on_after(REQUEST_TIMEOUT_S if level <= self._config.max_feature_level else 0):
+            while self._admission.view.tables.settings.feature_level < level:  # noqa: ASYNC110  (it is rare)
                 await trio.sleep(FIRST_PAUSE_S)
             return
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
-            f"feature level 7 is needed for {feature}: start and upgrade all replicas, and remove maxFeatureLevel",
+            f"feature level {level} is needed for {feature}: start and upgrade all replicas, and remove"
+            " maxFeatureLevel",
             Reason.LEVEL_TOO_LOW.ext,
         )
+
+    async def require_level_7(self, feature: str) -> None:
+        await self.require_level(ops.LEVEL_7, feature)
 
     async def hellos(
         self, timeout_s: float = REQUEST_TIMEOUT_S, *, only: Container[str] | None = None

@@ -52,11 +52,14 @@ from broker.consuming.clients import ClientProcessor, Housekeeping
 from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
 from broker.consuming.consumers import ConsumerProcessor
 from broker.consuming.cursor import Cursors
-from broker.consuming.delayed_retries import DelayedRetryCounts
+from broker.consuming.delayed import DelayedMessages
 from broker.consuming.deleted_retries import DeletedRetries
 from broker.consuming.epochs import Epochs
 from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
+from broker.consuming.jobs.notes import Notes
+from broker.consuming.jobs.requests import JobRequests
+from broker.consuming.jobs.workers import Workers
 from broker.consuming.keeping import Keeping
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.binding import BindingChecks
@@ -108,6 +111,7 @@ from broker.logical.routes import LogicalRoutes
 from broker.logical.sends import LogicalSends
 from broker.logical.transit import TransitForwarder
 from broker.metadata.clients import ClientTable
+from broker.metadata.retry_topics import is_retry
 from broker.metadata.row_kinds import SURVIVED_TO
 from broker.metadata.state import GroupState
 from broker.peers import Peers
@@ -252,7 +256,7 @@ class Wiring:
             store.queues,
             queues,
             self.subscriptions,
-            DelayedRetryCounts(state, store),
+            DelayedMessages(state, store, is_retry),
             cursors,
         )
         add(
@@ -264,7 +268,8 @@ class Wiring:
             Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys, counters)
         )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
-        consuming = self._consuming(peers, reach, statistics, cursors, rewind)
+        consuming = self._consuming(peers, reach, statistics, cursors, rewind, backlog)
+        producing.schedules.make_way = consuming.jobs.changes.make_way
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
         deferred = partial(hooks.blocks_drain.methods, self._components)
@@ -437,6 +442,7 @@ class Wiring:
             resends=resends,
             sends=add(SendProcessor(admission, counters, pipeline, recalls.cancel_by_send)),
             timers=timers,
+            schedules=schedules,
             delay_levels=add(
                 DelayLevels(
                     config, state, store, admission, replicator, clock, counters, self._copier("delayed delivery")
@@ -463,7 +469,13 @@ class Wiring:
         )
 
     def _consuming(
-        self, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors, rewind: RecoveryRewind
+        self,
+        peers: Peers,
+        reach: ClientReach,
+        statistics: Statistics,
+        cursors: Cursors,
+        rewind: RecoveryRewind,
+        backlog: Backlog,
     ) -> _Consuming:
         config, state, store, admission = self.config, self.state, self.store, self.admission
         replicator, clients, clock, counters = self.replicator, self.clients, self.clock, self.counters
@@ -536,7 +548,8 @@ class Wiring:
         )
         add(DeletedRetries(state, access, queues, cursors))
         handles = Handles(admission, queues, cursors)
-        pops = add(PopServer(config, admission, clock, counters, pools, cursors))
+        notes, workers = Notes(store, admission, cursors), add(Workers(cursors))
+        pops = add(PopServer(config, admission, clock, counters, pools, cursors, workers))
         add(pops.waking)
         selector = add(
             PopSelector(
@@ -553,7 +566,7 @@ class Wiring:
             )
         )
         add(PopProcessor(config, admission, queues, subscriptions, cursors, selector, pops, pools.disk))
-        acks = add(AckProcessor(cursors, handles, counters))
+        acks = add(AckProcessor(cursors, handles, counters, notes, workers))
         add(PopQueries(config, admission, cursors, selector, add(pops.waits)))
         add(
             StrandedRetries(
@@ -592,7 +605,25 @@ class Wiring:
             lambda: store.log.lineage,
             epochs,
         )
+        jobs = JobRequests(
+            config,
+            store,
+            admission,
+            replicator,
+            clock,
+            access,
+            peers,
+            queues,
+            cursors,
+            backlog,
+            members,
+            statistics,
+            notes,
+            workers,
+            self.extensions.screen,
+        )
         return _Consuming(
+            jobs=add(jobs),
             members=members,
             bindings=bindings,
             leases=leases,
@@ -600,7 +631,7 @@ class Wiring:
             commits=commits,
             queue_holds=add(queue_holds),
             resets=OffsetResets(
-                config, admission, clients, queues, subscriptions, reach, members.consumer_ids, queues.notify
+                config, admission, clients, queues, subscriptions, cursors, reach, members.consumer_ids, queues.notify
             ),
             leaderless=leaderless,
             requests=add(
@@ -831,6 +862,7 @@ class _Producing:
     resends: Resends
     sends: SendProcessor
     timers: TimerService
+    schedules: CronSchedules
     delay_levels: DelayLevels
     transactions: TransactionProcessor
 
@@ -839,6 +871,7 @@ class _Producing:
 class _Consuming:
     """The features for consumers that other features use."""
 
+    jobs: JobRequests
     members: GroupMembers
     bindings: BindingChecks
     leases: Leases

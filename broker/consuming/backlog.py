@@ -13,7 +13,7 @@ member which pulls has finished past its committed offset count unless its hold 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -25,6 +25,7 @@ from broker.filter.selection import FilterCache, FilterError
 from broker.log.requests import Refused
 from broker.metadata import retry_topics
 from broker.metadata.row_kinds import REDRIVEN
+from broker.metadata.skips import gaps
 from broker.metadata.subscriptions import Subscription
 from broker.metadata.topics import retried_topic
 from broker.slices import Sliced
@@ -99,7 +100,7 @@ class Unprocessed(NamedTuple):
 class DelayedRetries(Protocol):
     """The retries that are waiting out their delay before they enter a retry topic."""
 
-    async def refresh(self) -> None: ...
+    async def refresh(self) -> bool: ...
 
     def count(self, topic: str, origins: Collection[bytes] | None = None) -> int: ...
 
@@ -250,9 +251,9 @@ class Backlog:
             unread = _unmarked(marks, delivered, end)
         else:
             finished = [(max(low, delivered), high) for low, high in cursor.pushed.finished if high > delivered]
-            gaps = [await self._count(group, queue, wanted, gap, budget) for gap in _gaps(delivered, end, finished)]
+            counts = [await self._count(group, queue, wanted, gap, budget) for gap in gaps(delivered, end, finished)]
             unread = FilterCount(
-                sum(gap.messages for gap in gaps), next((gap.first for gap in gaps if gap.messages), end)
+                sum(gap.messages for gap in counts), next((gap.first for gap in counts if gap.messages), end)
             )
         if copies and wanted is not None:  # their topics may have been deleted since
             copies = await self._counts.select(group.name, queue, wanted, copies, budget)
@@ -297,14 +298,6 @@ def _unmarked(marks: Iterable[int], first: int, end: int) -> FilterCount:
     marked = {each for each in marks if first <= each < end}
     oldest = next((each for each in range(first, end) if each not in marked), end)
     return FilterCount(max(0, end - first) - len(marked), oldest)
-
-
-def _gaps(first: int, end: int, finished: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Yield the ranges from `first` to `end` that lie outside the ascending `finished` ranges."""
-    for start, following in (*finished, (end, end)):
-        if first < min(start, end):
-            yield first, min(start, end)
-        first = max(first, following)
 
 
 def _between(queue: Queue, first: int, end: int) -> int:

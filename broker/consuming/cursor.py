@@ -14,7 +14,7 @@ A cursor reads the leader's view. It holds no state itself, and what it returns 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -26,12 +26,13 @@ from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
 from broker.log.steady_time import stored_shift_ms
 from broker.metadata import legacy
-from broker.metadata.holds import HOLDS
+from broker.metadata.holds import HOLDS, Hold
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
 from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
+from broker.metadata.skips import NO_SKIPS, SKIPS, Cause, Skip, Skips, gaps, runs
 from broker.topics.chained import ChainedQueue
 from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX, Delay, QueueProgress, includes, union
 
@@ -83,6 +84,8 @@ class Change:
     """The new leases, whichever ops store them."""
     batches: dict[Place, None] = field(default_factory=dict)
     """The queues whose ordered leases change."""
+    skips: dict[Place, Skips] = field(default_factory=dict)
+    """The new rows of the queues in which messages are skipped."""
 
     def __bool__(self) -> bool:
         return bool(self.ops or self.finished or self.copied)
@@ -137,8 +140,8 @@ class Cursors(Component):
         return self._admission.view.tables.settings.feature_level >= LEVEL_7
 
     @property
-    def counts_crashes(self) -> bool:
-        """Whether the log stores a lease's crashes. Otherwise the first makes a suspect."""
+    def has_history(self) -> bool:
+        """Whether the log stores skips, notes and a lease's crashes. Otherwise the first crash makes a suspect."""
         return self._admission.view.tables.settings.feature_level >= LEVEL_8
 
     def log_time(self) -> int:
@@ -184,6 +187,8 @@ class Cursors(Component):
             ops.append(PopCopied(_rows(copied)) if self.has_states else PopDone(_rows(copied)))
         if change.finished or not ops:
             ops.append(PopDone(_rows(change.finished)))
+        if change.skips:
+            ops += [SKIPS.put(place, skips) for place, skips in change.skips.items()]
         return ops
 
     def written(self, change: Change) -> None:
@@ -348,6 +353,15 @@ class Cursor:
         """The number of those in flight that a consumer has. The rest wait out a delay."""
         return self._leases.held
 
+    @property
+    def failed(self) -> int:
+        """The number of those that wait out the delay of a retry."""
+        return self._leases.failed
+
+    @property
+    def skips(self) -> Skips:
+        return self._tables.rows.get(SKIPS, (self.gid, self.key)) or NO_SKIPS
+
     def lease(self, offset: int) -> Lease | None:
         return self._leases.lease(offset)
 
@@ -368,6 +382,9 @@ class Cursor:
 
     def ready_offsets(self) -> Iterator[int]:
         return self._leases.ready_offsets()
+
+    def offsets_in(self, states: Container[LeaseState], start: int) -> Iterator[int]:
+        return self._leases.offsets_in(states, start)
 
     def blocking(self) -> dict[int, Lease]:
         """Return the ordered leases that keep the queue from delivering anything else, by ascending offset."""
@@ -552,12 +569,10 @@ class Cursor:
         if offsets:
             self.take_unread(change, offsets, _PARKED, following)
 
-    def take_again(
-        self, change: Change, offsets: Sequence[int], lease: Lease, following: int, dropped: Sequence[int]
-    ) -> None:
+    def take_again(self, change: Change, offsets: Sequence[int], lease: Lease, following: int) -> None:
         """Lease messages that are ready, or that a repeated ordered pop gets again. They keep their attempts.
 
-        The `dropped` ones are finished instead. Unread messages may follow, as in `take`.
+        Unread messages may follow, as in `take`.
         """
         unread, again, failures = self.next, dict[int, Lease](), self.failures(offsets)
         for offset in offsets:
@@ -579,7 +594,6 @@ class Cursor:
             puts.insert(0, LeasePut(self.gid, tid_of(self.key), queue_of(self.key), following, lease, first_time))
         if puts:
             self._lease(change, puts)
-        self.finish(change, dropped)
 
     def enqueue(self, change: Change, lite_topics: Mapping[int, int], following: int) -> None:
         """Make messages ready for their first attempt, even if they were in flight or finished.
@@ -597,6 +611,11 @@ class Cursor:
         else:
             self.take(change, offsets, _UNDELIVERED, following)
         change.ops += self._failure_rows(dict.fromkeys(offsets, 0))
+        if offsets and offsets[0] < self.next and self.skips.ranges:
+            skips = self.skips
+            for first, end in runs(offsets):
+                skips = skips.excluding(first, end)
+            change.skips[self.gid, self.key] = skips.including(())
         if offsets and offsets[0] < (self.committed or 0):
             change.ops.append(OffsetsPut([(self.gid, tid_of(self.key), queue_of(self.key), offsets[0])]))
 
@@ -643,10 +662,55 @@ class Cursor:
         self.take(change, (), _UNDELIVERED, following)
 
     def finish(self, change: Change, offsets: Iterable[int]) -> None:
-        """End the leases of messages that are acknowledged, or will not be delivered."""
+        """End the leases of messages that are acknowledged, copied by others or cancelled."""
         if finished := list(offsets):
             change.finished.setdefault((self.gid, self.key), []).extend(finished)
             self._ended(change, finished)
+
+    def drop(self, change: Change, offsets: Sequence[int], first: int) -> None:
+        """End the leases of messages that will not be delivered, given the queue's first offset."""
+        self.finish(change, offsets)
+        self.note_skips(change, runs(sorted(offsets)), first)
+
+    def note_skips(self, change: Change, ranges: Iterable[tuple[int, int]], first: int) -> None:
+        """Record that the group moves past these offsets without running them, given the queue's first offset."""
+        added: list[Skip] = []
+        for start, stop in ranges:
+            for low, high in gaps(start, stop, self.pushed.finished):
+                added += [(low, min(high, first), Cause.DELETED)] if low < first else []
+                added += [(max(low, first), high, Cause.UNDELIVERED)] if high > first else []
+        if added and self._all.has_history:
+            place = self.gid, self.key
+            change.skips[place] = change.skips.get(place, self.skips).including(added)
+
+    def reset_ops(self, target: int) -> list[Op]:
+        """Return the ops that record what a reset to this offset skips, and what it repeats."""
+        if not self._all.has_history:
+            return []
+        leased = runs(takewhile(target.__gt__, self.offsets()))
+        skipped = [(*each, Cause.RESET) for each in (*leased, *gaps(self.next, target, self.pushed.finished))]
+        skips = self.skips.after_reset(target, self._all.log_time()).including(skipped)
+        return [SKIPS.put((self.gid, self.key), skips)]
+
+    def finish_unread(self, change: Change, offset: int) -> bool:
+        """Finish a message before the group reaches it, as a push consumer can. Return False if too many are."""
+        hold, progress = self._tables.rows.get(HOLDS, (self.gid, self.key)) or Hold(), self.pushed
+        needed = [each for each in progress.finished if each[1] > (self.committed or 0)]
+        progress = replace(progress, finished=union([*needed, (offset, offset + 1)]))
+        if progress.pairs > PAIRS_MAX:
+            return False
+        change.ops.append(HOLDS.put((self.gid, self.key), replace(hold, offset=self.committed or 0, progress=progress)))
+        return True
+
+    def hasten(self, change: Change, offset: int) -> None:
+        """End the delay of a failed message, and of those that wait with it in an ordered queue."""
+        lease, blocking = self.lease(offset), self.blocking()
+        if lease is not None and lease.state is LeaseState.FAILED:
+            waiting = blocking if offset in blocking else {offset: lease}
+            now_ms = self._all.steady_time()
+            self._change(
+                change, {at: replace(each, until_ms=now_ms) for at, each in waiting.items() if not each.is_held}
+            )
 
     # --- settling
 
@@ -697,7 +761,7 @@ class Cursor:
     def abandon(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
         """Undo `start`, so that the message becomes a suspect at `until_ms`. Return False if the delivery has ended."""
         if (lease := self._held(pop_ms, offset)) is not None:
-            crashes = max(lease.crashes, SUSPECT_AT - 1) if self._all.counts_crashes else 0
+            crashes = max(lease.crashes, SUSPECT_AT - 1) if self._all.has_history else 0
             self._change(change, {offset: replace(lease, state=LeaseState.FETCHED, until_ms=until_ms, crashes=crashes)})
         return lease is not None
 
@@ -766,7 +830,7 @@ class Cursor:
             change.ops += self._failure_rows({offset: lease.failures for offset, lease in ready.items()})
 
     def _after_crash(self, lease: Lease) -> Lease:
-        if not self._all.counts_crashes:
+        if not self._all.has_history:
             return replace(lease, suspect=True)
         crashes = lease.crashes + 1
         return replace(lease, crashes=crashes, suspect=lease.suspect or crashes >= SUSPECT_AT)
@@ -824,7 +888,7 @@ class Cursor:
                 return []  # the group starts again at its offset, which keeps the order
             return legacy.rebuild_ops(self.gid, self.key, leases)
         by_offset = {offset: lease for lease, offsets in leases.rows() for offset in offsets}
-        if not self._all.counts_crashes:
+        if not self._all.has_history:
             by_offset = {offset: replace(lease, crashes=0) for offset, lease in by_offset.items()}
         return [*LeasePut.grouped(self.gid, self.key, leases.next, by_offset)]
 

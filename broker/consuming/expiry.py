@@ -247,7 +247,10 @@ class LeaseExpiry(Component):
         self, change: Change, cursor: Cursor, offset: int, lease: Lease, record: Record | None
     ) -> list[PendingCopy]:
         """Add the end of one expired lease to a change. Return the copy to store with it, if there is one."""
-        if record is None or (lease.keyed and cursor.was_pushed(offset)):
+        if record is None:
+            cursor.drop(change, [offset], offset + 1)
+            return []
+        if lease.keyed and cursor.was_pushed(offset):
             cursor.finish(change, [offset])
             return []
         group = self._admission.view.tables.groups.by_id[cursor.gid]  # a deleted group has no leases

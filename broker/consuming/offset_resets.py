@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from broker.config import BrokerConfig
+from broker.consuming.cursor import Cursors
 from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable, Consumer
@@ -45,6 +46,7 @@ class OffsetResets:
         clients: ClientTable,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
         reach: ClientReach,
         member_ids: Callable[[str], list[str]],
         wake: Callable[[Mapping[int, int]], None],
@@ -54,6 +56,7 @@ class OffsetResets:
         self._clients = clients
         self._queues = queues
         self._subscriptions = subscriptions
+        self._cursors = cursors
         self._reach = reach
         self.member_ids = member_ids
         """Returns the client ids of a consumer group's members, on whichever replica they are connected."""
@@ -69,7 +72,8 @@ class OffsetResets:
         for tid in dict.fromkeys(tid for tid, _, _ in rows):
             if (known := self._admission.view.tables.topics.by_id.get(tid)) is not None:
                 self._subscriptions.ensure(group.name, known.name, Usage(), "client")
-        await self._admission.apply([Reset(group.gid, rows, who)])
+        skips = [op for key, target in targets.items() for op in self._cursors.at(group.gid, key).reset_ops(target)]
+        await self._admission.apply([Reset(group.gid, rows, who), *skips])
         self._wake(targets)
         by_topic: dict[str, dict[MQ, int]] = {}
         for tid, queue, offset in rows:

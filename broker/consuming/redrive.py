@@ -7,14 +7,18 @@ them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from broker.auth.rights import REDRIVE_MARKS
 from broker.hooks import Component
 from broker.log.admission import Admission
+from broker.metadata.ops import Op
 from broker.metadata.row_kinds import REDRIVEN
+from broker.metadata.tables import Tables
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
 from trimq.message.imports import REDRIVE_MARKS_MAX, REDRIVE_MARKS_SPARE
 from trimq.message.names import DLQ_PREFIX
@@ -22,7 +26,7 @@ from trimq.wire.body.base import I64, decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import QueryOffsetHeader
 
-__all__ = ["MARKS_MAX", "RedriveMarks"]
+__all__ = ["MARKS_MAX", "RedriveMarks", "marking"]
 
 MARKS_MAX: Final = REDRIVE_MARKS_MAX + REDRIVE_MARKS_SPARE
 """The maximum number of marks in one queue."""
@@ -50,19 +54,25 @@ class RedriveMarks(Component):
             self._queues.resolve(topic, header.queue_id),
             self._admission.ensure_group(header.consumer_group).gid,
         )
-        first, end = queue.bounds()
-        if not all(0 <= offset < end for offset in added):
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"offset is out of range: {topic.name} has only offsets below {end}"
-            )
-        floor = max(first, view.offset(gid, queue.key) or 0)
-        known = view.tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
-        marks = sorted(offset for offset in {*known, *added} if offset >= floor)
-        if len(marks) > MARKS_MAX:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"at most {REDRIVE_MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
-            )
+        op, marks = marking(view.tables, gid, queue, added)
         if added:
-            await self._admission.apply([REDRIVEN.put((gid, queue.key), marks)])
+            await self._admission.apply([op])
         return request.success(body=encode_body(marks))
+
+
+def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tuple[Op, list[int]]:
+    """Return the op that adds marks, and all marks after it. Raises `Refused`."""
+    first, end = queue.bounds()
+    if not all(0 <= offset < end for offset in added):
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER, f"offset is out of range: {queue.topic.name} has only offsets below {end}"
+        )
+    floor = max(first, tables.offsets.get(gid, queue.key) or 0)
+    known = tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
+    marks = sorted(offset for offset in {*known, *added} if offset >= floor)
+    if len(marks) > MARKS_MAX:
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            f"at most {REDRIVE_MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
+        )
+    return REDRIVEN.put((gid, queue.key), marks), marks

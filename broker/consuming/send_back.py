@@ -18,6 +18,7 @@ from broker.auth.rights import use_group
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.epochs import Epochs
+from broker.consuming.jobs.workers import worker_of
 from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.deferred.delay_routing import DelayRouter
 from broker.deferred.quarantine import log_quarantined
@@ -265,11 +266,12 @@ class SendBackProcessor(Component):
         policy = consumer_policy(retry_policy(info.settings), own_limit)
         queues = settings_of(info.settings).retry_queue_nums
         is_exact = header.attempt > 0 and (header.handle or header.delay_level < 0)
+        worker = worker_of(request.reply) if header.reason or header.error_type else ""
         return transition(
             DeliveryEvent.REJECTED if header.delay_level < 0 else DeliveryEvent.FAILED,
             header.attempt if is_exact else max(record.reconsume_times + 1, header.attempt),
             policy if queues > 0 else policy.limited_to(1),
-            Failure(header.reason, header.error_type),
+            Failure(header.reason, header.error_type, traceback=header.traceback, worker=worker),
         )
 
     def _cursor(self, header: SendBackHeader) -> Cursor:

@@ -6,6 +6,8 @@ stored exactly once, even across a failover. Nothing waits in the timing wheel, 
 being deleted, and changing it needs no recall.
 
 Of the occurrences that are more than a minute late, only the newest is delivered, which avoids a burst after an outage.
+A schedule with the property `LATEST_FOR` has at most one unfinished occurrence in that consumer group: the next cancels
+it, or waits while it runs.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 import hashlib
 import heapq
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 from zlib import crc32
@@ -30,7 +32,7 @@ from broker.deferred.quarantine import Copier
 from broker.log.admission import Admission
 from broker.log.charging import schedule_charges
 from broker.log.requests import NO_HOST, PutMessage
-from broker.metadata.ops import LEVEL_4, LEVEL_7, Op
+from broker.metadata.ops import LEVEL_4, LEVEL_7, LEVEL_8, Op
 from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
 from broker.metadata.state import Deleted, GroupState
 from broker.metadata.tables import Tables
@@ -107,6 +109,14 @@ def _count(cron: str, start_ms: int, length_ms: int, step_ms: int) -> int:
     return count
 
 
+def _latest_for(schedule: CronSchedule) -> str:
+    return (properties.get(schedule.properties, properties.LATEST_FOR.encode()) or b"").decode(errors="replace")
+
+
+def _key_of(schedule: CronSchedule) -> str:
+    return f"schedule:{schedule.name}"
+
+
 def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
     """Build the message for one occurrence. All go to the same queue, so they stay in order."""
     unique = hashlib.sha256(f"{topic.name} {schedule.name} {due_ms}".encode())
@@ -118,6 +128,8 @@ def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
             b"SCHEDULED_FOR": datetime.fromtimestamp(due_ms / 1000, UTC).isoformat().encode(),
         },
     )
+    if _latest_for(schedule):
+        raw = properties.updated(raw, {b"KEYS": _key_of(schedule).encode()})
     queue = topic.any_queue(crc32(schedule.name.encode()))
     return PutMessage(topic.name.encode(), queue, schedule.body, raw, schedule.flag, 0, due_ms, NO_HOST, 0, own=True)
 
@@ -166,6 +178,8 @@ class CronSchedules(DeliveryLoop):
         self._access = access
         self._pipeline = pipeline
         self._peers = peers
+        self.make_way: Callable[[str, str, str], Awaitable[bool]] | None = None
+        """Given a group, a topic and a key, cancels the newest such job. Returns False if it is running."""
         self._shift_ms = 0
         self._stuck: set[tuple[int, str]] = set()  # membership only
         """The schedules whose failure to send has already been logged."""
@@ -187,6 +201,8 @@ class CronSchedules(DeliveryLoop):
         self._check(header, len(body) + len(raw))
         self._validate(SCHEDULE, PutMessage(header.topic.encode(), 0, body, raw, header.flag))
         await self._peers.raise_level(LEVEL_4, "cron schedules")
+        if properties.get(raw, properties.LATEST_FOR.encode()):
+            await self._peers.require_level(LEVEL_8, "a schedule that runs only its latest occurrence")
         tables, tid = self._admission.view.tables, self._topic(header.topic).tid
         key = tid, header.name
         known = tables.rows.get(SCHEDULES, key)
@@ -328,8 +344,10 @@ class CronSchedules(DeliveryLoop):
         if due > now:
             return retry_at if self._rewind(key, due, now) else due
         await trio.lowlevel.checkpoint()
-        await self._replicator.capacity()
         try:
+            if not await self._has_way(key):
+                return retry_at
+            await self._replicator.capacity()
             again = self._deliver(key)
         except ReplicatorError:
             raise
@@ -344,6 +362,15 @@ class CronSchedules(DeliveryLoop):
             return retry_at
         self._stuck.discard(key)
         return again
+
+    async def _has_way(self, key: tuple[int, str]) -> bool:
+        """Return whether no earlier occurrence keeps the next from being sent."""
+        tables = self._admission.view.tables
+        schedule, topic = tables.rows.get(SCHEDULES, key), tables.topics.by_id.get(key[0])
+        if schedule is None or topic is None or self.make_way is None or not _latest_for(schedule):
+            return True
+        await self._admission.settle()
+        return await self.make_way(_latest_for(schedule), topic.name, _key_of(schedule))
 
     def _rewind(self, key: tuple[int, str], due: int, now: int) -> bool:
         """Return a schedule to the present if a clock that was far ahead has moved it on, and say whether so."""
@@ -362,7 +389,10 @@ class CronSchedules(DeliveryLoop):
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
-        if (late_ms := now - due) > LATE_MS:
+        late_ms = now - due
+        if _latest_for(schedule):
+            due, late_ms = max(due, occurrence(schedule.cron, schedule.zone, now, back=True)), 0
+        elif late_ms > LATE_MS:
             due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
         following = occurrence(schedule.cron, schedule.zone, due)
         message = _message(schedule, topic, due)

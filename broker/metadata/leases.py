@@ -14,7 +14,7 @@ lookup or an acknowledgement costs the same however many messages are in flight.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, TypeAlias
 
@@ -107,7 +107,7 @@ class _Run(Struct, frozen=True, gc=False):
 class LeaseTable:
     """The leases of one consumer group in one queue."""
 
-    __slots__ = ("_blocks", "_count", "_order", "blocking", "held", "keyed", "next", "ordered", "ready")
+    __slots__ = ("_blocks", "_count", "_order", "blocking", "failed", "held", "keyed", "next", "ordered", "ready")
 
     def __init__(self, following: int) -> None:
         self.next = following
@@ -116,6 +116,8 @@ class LeaseTable:
         """The number of messages whose deliveries are in progress."""
         self.ready = 0
         """The number of messages that are ready."""
+        self.failed = 0
+        """The number of messages that wait out a retry delay."""
         self.ordered = 0
         """The number of messages under ordered leases, in any state."""
         self.blocking = self.keyed = 0
@@ -168,6 +170,12 @@ class LeaseTable:
         """Yield the offsets of the messages that no consumer holds, ascending."""
         for block in sorted(self._blocks):
             yield from _offsets(block, _union(run for run in self._blocks[block] if not run.lease.is_held))
+
+    def offsets_in(self, states: Container[LeaseState], start: int) -> Iterator[int]:
+        """Yield the offsets from `start` on whose leases have one of these states, ascending."""
+        for block in sorted(block for block in self._blocks if block >= start >> _SHIFT):
+            bits = _union(run for run in self._blocks[block] if run.lease.state in states)
+            yield from (offset for offset in _offsets(block, bits) if offset >= start)
 
     def rows(self) -> Iterator[LeaseRow]:
         """Yield the leases block by block, in an order that depends only on the content."""
@@ -227,6 +235,8 @@ class LeaseTable:
             self.ready += count
         elif lease.state <= LeaseState.FETCHED:
             self.held += count
+        elif lease.state is LeaseState.FAILED:
+            self.failed += count
         if lease.ordered:
             self.ordered += count
             if lease.state is not LeaseState.READY:
@@ -238,7 +248,7 @@ class LeaseTable:
         other = LeaseTable(self.next)
         other._blocks, other._order = dict(self._blocks), list(self._order)
         other._count, other.held, other.ready, other.ordered = self._count, self.held, self.ready, self.ordered
-        other.blocking, other.keyed = self.blocking, self.keyed
+        other.blocking, other.keyed, other.failed = self.blocking, self.keyed, self.failed
         return other
 
     @classmethod

@@ -20,6 +20,7 @@ from broker.metadata.idempotency import KEY_TIME, KEYS, KEYS_ADOPTED, PLACEMENTS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
+from broker.metadata.skips import SKIPS
 from broker.metadata.subscriptions import SUBSCRIPTIONS
 from trimq.message.names import RETRY_PREFIX
 from trimq.wire.body.history import SavepointRow
@@ -247,6 +248,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     SCHEDULES,
     SCHEDULES_DUE,
     SENT_BACK,
+    SKIPS,
     SUBSCRIPTIONS,
     TRIMMED,
     VERSIONS,

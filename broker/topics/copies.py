@@ -21,6 +21,8 @@ __all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_notes", "origin_t
 
 _ATTEMPTS_MAX: Final = (1 << 31) - 2
 """The highest attempt count. A record holds it in 32 bits, and gRPC reports a delivery attempt that is one higher."""
+_SPARE_BYTES: Final = 1_024
+"""What a traceback leaves free for the properties that a dead letter's own retries get."""
 _FIRST_FAILURE: Final = properties.FIRST_FAILURE.encode()
 _FIRST_POP_TIME: Final = FIRST_POP_TIME.encode()
 
@@ -100,9 +102,13 @@ def dead_letter(record: Record, group: str, origin: bytes, state: Dead, now_ms: 
         b"ORIGIN_MESSAGE_ID": _original_id(record),
         properties.DLQ_ERROR_TYPE.encode(): state.cause.error_type.encode(),
         _FIRST_FAILURE: first or b"",
+        properties.DLQ_WORKER.encode(): state.cause.worker.encode(),
+        properties.DLQ_TRACEBACK.encode(): state.cause.traceback.encode(),
     }
     raw = properties.without(message.properties, *properties.PLACE, *properties.DELAYS, *notes)
     notes = {name: value for name, value in notes.items() if value}
+    if len(properties.updated(raw, notes)) > properties.MAX_BYTES - _SPARE_BYTES:
+        notes.pop(properties.DLQ_TRACEBACK.encode(), None)
     if len(properties.updated(raw, notes)) > properties.MAX_BYTES:
         raw = properties.without(raw, *properties.STAMPS, b"WAIT")
     message.properties = properties.annotated(raw, notes)

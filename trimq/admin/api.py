@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 
 from trimq.admin.accounts import AccountAdmin
 from trimq.admin.consumers import GroupAdmin
-from trimq.admin.dead_letters import DeadLetterAdmin
 from trimq.admin.doctor import Finding, examine_with
 from trimq.admin.history import HistoryAdmin
+from trimq.admin.jobs import JobAdmin
 from trimq.admin.messages import MessageAdmin
 from trimq.admin.quotas import QuotaAdmin
 from trimq.admin.replica_groups import BrokerAdmin
@@ -21,7 +21,7 @@ from trimq.wire.command import Command
 __all__ = ["Admin", "open_admin"]
 
 
-class Admin(TopicAdmin, GroupAdmin, MessageAdmin, DeadLetterAdmin, HistoryAdmin, BrokerAdmin, AccountAdmin, QuotaAdmin):
+class Admin(TopicAdmin, GroupAdmin, MessageAdmin, JobAdmin, HistoryAdmin, BrokerAdmin, AccountAdmin, QuotaAdmin):
     """The API for inspecting and changing a cluster, available as `Client.admin`.
 
     A read raises `NoRoute` while a replica group that it needs is down. A change is sent to every replica group, or to

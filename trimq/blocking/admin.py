@@ -22,17 +22,20 @@ from trimq.admin.dead_letters import DeadLetterMessage, DeadLetterPage, DeadLett
 from trimq.admin.dead_letters import DeadLetters as AsyncDeadLetters
 from trimq.admin.findings import Finding
 from trimq.admin.history import Savepoint, Schedule
+from trimq.admin.jobs import JobPage, TaskSummary
 from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
 from trimq.admin.quotas import QuotaUse
 from trimq.admin.replica_groups import Cluster, Drained, GroupReport, Membership, Node, Replication
 from trimq.admin.session import Outcome, ReplicaAddress
 from trimq.admin.topics import READ_WRITE, QueueRange, Rate, Topic, TopicDetails, TopicInfo, TopicTotal
+from trimq.client.job_status import JobStatus
 from trimq.client.model import Message, Position, Queue, Timed
 from trimq.client.model import Received as AsyncReceived
 from trimq.client.routes import Route
 from trimq.message.retry import RetryPolicy
 from trimq.message.trace import TRACE_TOPIC, Step
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
+from trimq.wire.body.jobs import JobState
 from trimq.wire.body.running import ConsumeDirectlyResult, ConsumerRunningInfo
 from trimq.wire.command import Command
 
@@ -517,6 +520,51 @@ class Admin:
     ) -> QueueIndex:
         """Return a queue's index entries from `offset` on. `group` is the consumer group for `IndexEntry.taken`."""
         return self._portal.call(partial(self._inner.queue_index, queue, offset, count, group=group), timeout)
+
+    def job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> JobStatus:
+        """Return what has become of a job. Raises `NoRoute` if that may depend on a replica group that is down."""
+        return self._portal.call(partial(self._inner.job, topic, id, group=group), timeout)
+
+    def find_jobs(self, topic: str, key: str, *, group: str = "", timeout: float | None = None) -> Sequence[JobStatus]:
+        """Return the newest jobs with this id, idempotency key or message key, newest first."""
+        return self._portal.call(partial(self._inner.find_jobs, topic, key, group=group), timeout)
+
+    def cancel_job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> bool:
+        """Remove a job that is not running, also a dead one. Return whether it is cancelled now.
+
+        A scheduled job is recalled, so no other consumer group gets it either.
+        """
+        return self._portal.call(partial(self._inner.cancel_job, topic, id, group=group), timeout)
+
+    def retry_job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> bool:
+        """Run a retrying or dead job now. Return False if it is in another state."""
+        return self._portal.call(partial(self._inner.retry_job, topic, id, group=group), timeout)
+
+    def jobs(
+        self,
+        topic: str,
+        state: JobState | str,
+        *,
+        group: str = "",
+        limit: int = 50,
+        cursor: str = "",
+        timeout: float | None = None,
+    ) -> JobPage:
+        """Return a page of the jobs in one state: unfinished ones oldest first, and the others newest first.
+
+        With several replica groups, each fills an equal share of the page. Raises `NoRoute` if one is down.
+        """
+        return self._portal.call(
+            partial(self._inner.jobs, topic, state, group=group, limit=limit, cursor=cursor), timeout
+        )
+
+    def tasks(self, topic: str = "", *, timeout: float | None = None) -> list[TaskSummary]:
+        """Return the counts of all tasks that the account may see, or of those with one topic."""
+        return self._portal.call(partial(self._inner.tasks, topic), timeout)
+
+    def task(self, topic: str, *, group: str = "", timeout: float | None = None) -> TaskSummary:
+        """Return the counts of one task. Without `group`, that is the topic's only one, or the one with its name."""
+        return self._portal.call(partial(self._inner.task, topic, group=group), timeout)
 
     def dead_letters(self, group: str, *, timeout: float | None = None) -> AbstractContextManager[DeadLetters]:
         """Open a consumer group's dead letters for reading and redriving. Use it with `with`."""

@@ -28,6 +28,7 @@ from trimq.client.timing import map_concurrently
 from trimq.errors import BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
+from trimq.wire.body.jobs import FailureReport
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import FAILED, STARTED
 from trimq.wire.pop import Popped
@@ -232,9 +233,15 @@ class Lease(Attempt):
             self._request = None
             ended.set()
 
-    async def _hide(self, seconds: float, *, release: bool = False, event: str = "") -> bool:
+    async def _hide(self, seconds: float, *, release: bool = False, event: str = "", failure: str = "") -> bool:
         handle = await self._leases.api.hide(
-            self.group, self.stored_in, self.handle, round(seconds * 1000), release=release, event=event
+            self.group,
+            self.stored_in,
+            self.handle,
+            round(seconds * 1000),
+            release=release,
+            event=event,
+            failure=failure,
         )
         self.handle = handle or self.handle
         return handle is not None
@@ -256,7 +263,10 @@ class Lease(Attempt):
         elif self.is_unseen:
             await self._store_unseen()
         elif not self.done:
-            await self.give_back(outcome.delay_s, failed=outcome.ending is Ending.RETRY)
+            failed = outcome.ending is Ending.RETRY
+            await self.give_back(
+                outcome.delay_s, failed=failed, failure=_report(message, outcome.cause) if failed else ""
+            )
         return self.done
 
     async def keeps_trying(self, message: Received, error: TrimqError) -> bool:
@@ -275,10 +285,10 @@ class Lease(Attempt):
                 await self._hide(0, event=STARTED)
         return False
 
-    async def give_back(self, after_s: float, *, failed: bool) -> None:
+    async def give_back(self, after_s: float, *, failed: bool, failure: str = "") -> None:
         """Have the message redelivered after a delay. Only a failure uses an attempt."""
         await self.close()
-        self.done = await self._hide(after_s, release=not failed, event=FAILED if failed else "")
+        self.done = await self._hide(after_s, release=not failed, event=FAILED if failed else "", failure=failure)
 
     async def _store_unseen(self) -> None:
         with anyio.move_on_after(OUTCOME_GRACE_S):
@@ -365,3 +375,11 @@ class Lease(Attempt):
             else "the broker no longer has the message's lease, for example after a deletion or a reset",
             extra={**self.described(message), "attempt": message.attempt},
         )
+
+
+def _report(message: Received, cause: Failure) -> str:
+    id = message.id[:255].encode(errors="replace").decode()
+    report = FailureReport(
+        id=id, attempt=message.attempt, type=cause.error_type, reason=cause.reason, traceback=cause.traceback
+    )
+    return report.to_json().decode()

@@ -31,6 +31,7 @@ from typing import (
     overload,
 )
 
+from trimq.client import tracebacks
 from trimq.client.bodies import CONTENT_TYPE, decoder, encode, explain
 from trimq.client.callbacks import report_failure, report_recovery
 from trimq.client.outcomes import DONE, Ending, Outcome
@@ -439,7 +440,8 @@ def raise_if_outcome(result: object) -> object:
 
 def outcome_of(error: Exception) -> Outcome:
     """Return what a handler asks for by raising this."""
-    cause = Failure.of(error)
+    is_decision = isinstance(error, _OUTCOMES) and not (error.__cause__ or error.__context__)
+    cause = Failure.of(error, "" if is_decision else tracebacks.text_of(error))
     if isinstance(error, DeadLetter):
         return Outcome(Ending.DEAD, cause)
     if isinstance(error, Suspend):
@@ -648,7 +650,7 @@ class Received(Message):
         log.warning(
             "handler failed, the message will be retried or dead-lettered",
             extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
-            exc_info=error,
+            exc_info=tracebacks.exc_info_of(error),
         )
 
 

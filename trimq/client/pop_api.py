@@ -254,10 +254,20 @@ class PopApi:
         return self._counted(response, group, topic)
 
     async def hide(
-        self, group: str, topic: str, handle: Handle, invisible_ms: int, *, release: bool = False, event: str = ""
+        self,
+        group: str,
+        topic: str,
+        handle: Handle,
+        invisible_ms: int,
+        *,
+        release: bool = False,
+        event: str = "",
+        failure: str = "",
     ) -> Handle | None:
         """Make a message invisible for `invisible_ms` from now. Return its new handle, or None if it was too late."""
-        request = hide_request(self._group, topic, handle, invisible_ms, group, release=release, event=event)
+        request = hide_request(
+            self._group, topic, handle, invisible_ms, group, release=release, event=event, failure=failure
+        )
         response = await self._instance.call(group, request)
         return hidden(handle, response.ext) if self._counted(response, group, topic) else None
 

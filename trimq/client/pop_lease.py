@@ -329,12 +329,12 @@ class PopLease(Lease):
             return []
         return list(takewhile(lambda lease: lease.is_successor, islice(self._all.runner.lane(self.lane), 1, None)))
 
-    async def give_back(self, after_s: float, *, failed: bool) -> None:
+    async def give_back(self, after_s: float, *, failed: bool, failure: str = "") -> None:
         """The messages that must not overtake this one go first, so that a repeat finds the rest."""
         for successor in reversed(self.successors()):
             await Lease.give_back(successor, after_s, failed=failed)
             self._all.runner.withdraw_one(successor)
-        await super().give_back(after_s, failed=failed)
+        await super().give_back(after_s, failed=failed, failure=failure)
 
     def leaving_lane(self) -> None:
         """Go on with the batch only if this message is finished, and the next has time for a handler."""

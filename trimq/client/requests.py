@@ -445,6 +445,7 @@ class BrokerApi:
             attempt=attempt,
             reason=cause.reason,
             error_type=cause.error_type,
+            traceback=cause.traceback if level < 0 else "",
             handle="" if popped is None else str(popped[1]),
             handle_topic="" if popped is None else popped[0],
             request_id=request_id,

@@ -13,10 +13,11 @@ import anyio
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import delay_level
-from trimq.client.model import DeadLetter, Queue, Received, Retry
+from trimq.client.model import Queue, Received
 from trimq.client.options import ConsumerOptions
 from trimq.client.outcomes import Outcome
 from trimq.client.requests import BrokerApi
+from trimq.client.tracebacks import exc_info_of
 from trimq.errors import BrokerError, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import Handle
@@ -143,7 +144,7 @@ class Retries:
         log.error(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
-            exc_info=_unexpected(cause.error),
+            exc_info=exc_info_of(cause.error) if cause.error is not None and cause.traceback else None,
         )
         return response
 
@@ -172,12 +173,6 @@ class Retries:
             delay_ms=delay_ms,
             offset=message.offset,
         )
-
-
-def _unexpected(error: BaseException | None) -> BaseException | None:
-    """Return the exception, unless the handler has only raised it to state its outcome."""
-    is_decision = isinstance(error, DeadLetter | Retry) and not (error.__cause__ or error.__context__)
-    return None if is_decision else error
 
 
 async def get_policy(instance: Instance, replica_group: str, consumer_group: str) -> RetryPolicy | None:

@@ -24,7 +24,7 @@ _NODE_MISREADS_UNITS: Final = frozenset({"1.0.8"})
 
 def backoff_policy(policy: RetryPolicy, agent: pb.UserAgent) -> pb.RetryPolicy:
     """Return the policy for a consumer's settings."""
-    attempts, delays = policy.max_attempts or ATTEMPTS_MAX, policy.delays or BACKOFF_S
+    attempts, delays = policy.max_attempts or ATTEMPTS_MAX, policy.delays_s or BACKOFF_S
     if agent.language == pb.NODE_JS:
         if not isinstance(delays, Exponential):
             delays = Exponential(max(delays[0], 0.001), max(*delays, 0.001))

@@ -21,6 +21,7 @@ __all__ = [
     "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
     "MAX_TOPIC_BYTES",
+    "NOTES_TOPIC",
     "OUTBOX_GROUP",
     "QUARANTINE_GROUP",
     "RESERVED_TOPICS",
@@ -57,6 +58,8 @@ GIVEN_UP_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
 """Holds messages that came due or were committed after their logical queue moved, until the new owner has them."""
+NOTES_TOPIC: Final = "rmq_sys_job_notes"
+"""Holds the failures and cancellations of jobs."""
 QUARANTINE_GROUP: Final = "TRIMQ_QUARANTINE"
 """A consumer group without consumers. Its dead letters are the messages that a broker could not deliver to their topic.
 """
@@ -83,6 +86,7 @@ RESERVED_TOPICS: Final[frozenset[str]] = frozenset(
         "OFFSET_MOVED_EVENT",
         TIMER_TOPIC,
         TRANSIT_TOPIC,
+        NOTES_TOPIC,
     }
 )
 """Topics that only the broker writes."""

@@ -26,12 +26,15 @@ __all__ = [
     "DELAYS",
     "DLQ_ERROR_TYPE",
     "DLQ_REASON",
+    "DLQ_TRACEBACK",
+    "DLQ_WORKER",
     "EXPIRES",
     "FAILURE",
     "FIRST_FAILURE",
     "FIRST_STORED",
     "INSTANCE_ID",
     "KEYS",
+    "LATEST_FOR",
     "LITE_TOPIC",
     "MARKS",
     "MAX_BYTES",
@@ -112,15 +115,20 @@ The name is not reserved, so any client can set it. Brokers already scan each se
 other messages pay nothing.
 """
 DLQ_REASON: Final = "__DLQ_REASON"
-"""A trimq extension, like the next two: the reason why a message was dead-lettered."""
+"""A trimq extension, like the next four: the reason why a message was dead-lettered."""
 DLQ_ERROR_TYPE: Final = "__DLQ_ERROR_TYPE"
 """The class of the last exception that the handler raised."""
+DLQ_TRACEBACK: Final = "__DLQ_TRACEBACK"
+DLQ_WORKER: Final = "__DLQ_WORKER"
+"""The client id of the consumer in which it was raised."""
 FIRST_FAILURE: Final = "__FIRST_FAILURE_MS"
 """The time of the first failed attempt, in a retry or a dead letter."""
 RETRIED_DLQ: Final = "__RETRIED_DLQ"
 """A trimq extension, in the copies of a dead letter that another group has failed: the topic that it was read from."""
 FIRST_STORED: Final = "__FIRST_STORED_MS"
 """A trimq extension: the store time of the original, in an imported message of a compacted topic."""
+LATEST_FOR: Final = "__LATEST_FOR"
+"""A trimq extension, in a cron schedule: the consumer group that runs only its latest occurrence."""
 MSG_TYPE: Final = "MSG_TYPE"
 PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
 PRIORITY: Final = "_SYS_MSG_PRIORITY_"
@@ -150,7 +158,7 @@ PLACE: Final = (b"REAL_TOPIC", b"REAL_QID")
 """The destination of a message that waits in a system topic. Removed on delivery."""
 STAMPS: Final = (b"MSG_REGION", b"TRACE_ON", b"CLUSTER")
 """The properties added by the broker that accepts a message."""
-FAILURE: Final = (DLQ_REASON.encode(), DLQ_ERROR_TYPE.encode(), FIRST_FAILURE.encode())
+FAILURE: Final = tuple(name.encode() for name in (DLQ_REASON, DLQ_ERROR_TYPE, DLQ_TRACEBACK, DLQ_WORKER, FIRST_FAILURE))
 """The failure record of a retry or a dead letter."""
 ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", RETRIED_DLQ.encode(), *FAILURE)
 """The origin of a retry or a dead letter. Valid only in retry and dead-letter topics."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from datetime import timedelta
+from typing import Final, cast
 
 from trimq.errors import BadRequest
 
@@ -15,6 +16,7 @@ __all__ = [
     "DELAY_MAX_S",
     "GROUP_DEFAULT_ATTEMPTS",
     "REASON_MAX",
+    "TRACEBACK_MAX",
     "UNACKNOWLEDGED_LAST",
     "DefaultLimit",
     "Exponential",
@@ -30,6 +32,8 @@ ATTEMPTS_MAX: Final = (1 << 31) - 1
 REASON_MAX: Final = 1_024
 """The maximum length of a failure reason, in UTF-8 bytes."""
 ERROR_TYPE_MAX: Final = 128
+TRACEBACK_MAX: Final = 8_192
+WORKER_MAX: Final = 255
 
 
 class DefaultLimit(int):
@@ -73,12 +77,12 @@ class RetryPolicy:
     """The retry policy of a consumer group.
 
     `max_attempts` is the number of deliveries before a message is dead-lettered, or None for no limit. `delays` gives
-    the seconds to wait after the first, second, ... failed attempt (the last value repeats), or is an `Exponential`. If
-    it is None, each kind of consumer uses its default delays. Invalid values raise `BadRequest`.
+    the seconds or `timedelta`s to wait after the first, second, ... failed attempt (the last value repeats), or is an
+    `Exponential`. If it is None, each kind of consumer uses its default delays. Invalid values raise `BadRequest`.
     """
 
     max_attempts: int | None = GROUP_DEFAULT_ATTEMPTS
-    delays: Sequence[float] | Exponential | None = None
+    delays: Sequence[float | timedelta] | Exponential | None = None
     has_default_limit: bool = field(default=False, compare=False, repr=False)
     """True if `max_attempts` was not set. It is a field so that `dataclasses.replace` keeps it.
 
@@ -97,9 +101,15 @@ class RetryPolicy:
             return
         if not (isinstance(delays, list | tuple) and 1 <= len(delays) <= DELAYS_MAX):
             raise BadRequest(f"retry policy: delays must be a list of 1 to {DELAYS_MAX} numbers, or exponential")
-        for delay in delays:
+        seconds = tuple(delay.total_seconds() if isinstance(delay, timedelta) else delay for delay in delays)
+        for delay in seconds:
             _check_delay("a delay", delay)
-        object.__setattr__(self, "delays", tuple(delays))
+        object.__setattr__(self, "delays", seconds)
+
+    @property
+    def delays_s(self) -> Sequence[float] | Exponential | None:
+        """`delays`, with the type that they have once the policy is built."""
+        return cast("Sequence[float] | Exponential | None", self.delays)
 
     def is_last(self, attempt: int) -> bool:
         """Return whether a message that fails in this attempt, counted from 1, is dead-lettered."""
@@ -107,7 +117,7 @@ class RetryPolicy:
 
     def delay_after(self, attempt: int) -> float | None:
         """Return the seconds to wait after this failed attempt, or None if the policy has no delays."""
-        delays, index = self.delays, min(max(attempt, 1), DELAYS_MAX) - 1
+        delays, index = self.delays_s, min(max(attempt, 1), DELAYS_MAX) - 1
         if isinstance(delays, Exponential):
             return min(delays.max, delays.initial * float(delays.multiplier) ** index)
         return None if delays is None else delays[min(index, len(delays) - 1)]
@@ -130,27 +140,32 @@ DEFAULT_POLICY: Final = RetryPolicy()
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The cause of a failed attempt. Both strings are truncated and sanitized for use as property values."""
+    """The cause of a failed attempt. Its strings are truncated and sanitized for use as property values."""
 
     reason: str = ""
     error_type: str = ""
     """The class of the handler's exception."""
     error: BaseException | None = field(default=None, compare=False, repr=False)
     """The exception itself, for the consumer's log."""
+    traceback: str = field(default="", compare=False, repr=False)
+    worker: str = field(default="", compare=False, repr=False)
+    """The client id of the consumer, which the broker adds."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "reason", _property_value(self.reason, REASON_MAX))
         object.__setattr__(self, "error_type", _property_value(self.error_type, ERROR_TYPE_MAX))
+        object.__setattr__(self, "traceback", _property_value(self.traceback, TRACEBACK_MAX))
+        object.__setattr__(self, "worker", _property_value(self.worker, WORKER_MAX))
 
     @classmethod
-    def of(cls, error: BaseException) -> Failure:
+    def of(cls, error: BaseException, traceback: str = "") -> Failure:
         kind = type(error)
         try:
             reason = str(error)
         except Exception:  # a broken __str__ must not crash the consumer
             reason = ""
         own = kind.__module__ == "builtins" or kind.__module__.startswith("trimq.")
-        return cls(reason, kind.__qualname__ if own else f"{kind.__module__}.{kind.__qualname__}", error)
+        return cls(reason, kind.__qualname__ if own else f"{kind.__module__}.{kind.__qualname__}", error, traceback)
 
 
 def _property_value(text: object, max_bytes: int) -> str:

@@ -22,7 +22,7 @@ from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
-from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
+from trimq.tasks.results import Failed, Outcome, ResultWriter, digest_of, result_message
 from trimq.tasks.rights import require_right_to_send
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 
@@ -63,6 +63,8 @@ class TaskOptions(TypedDict, total=False):
     """A cron expression, on which the brokers send a job without arguments."""
     zone: str
     """Its time zone, UTC by default."""
+    latest_only: bool
+    """Run one of its occurrences at a time, and cancel one that has yet to run when the next is due."""
     until_done: bool
     """False leaves the topic's retention alone, so that unfinished jobs may expire."""
 
@@ -98,8 +100,9 @@ def settings_of(function: Callable[..., object], options: TaskOptions, prefix: s
         raise BadRequest(f"priorities must be 2 to {PRIORITIES_MAX}, got {priorities!r}")
     if priorities is not None and options.get("ordered"):
         raise BadRequest("a task cannot have both priorities and an order")
-    if "zone" in options and "cron" not in options:
-        raise BadRequest("zone has no effect without cron")
+    for option in "zone", "latest_only":
+        if option in options and "cron" not in options:
+            raise BadRequest(f"{option} has no effect without cron")
     settings = TaskSettings(
         topic=prefix + topic,
         group=prefix + group,
@@ -109,6 +112,7 @@ def settings_of(function: Callable[..., object], options: TaskOptions, prefix: s
         until_done=options.get("until_done", True),
         cron=options.get("cron"),
         zone=options.get("zone", "UTC"),
+        latest_only=options.get("latest_only", False),
         timeout_s=_seconds("timeout", options.get("timeout")),
         invisible_s=_seconds("invisible", options.get("invisible")),
         formerly=_former_names(options.get("formerly", ())),
@@ -176,11 +180,12 @@ class TaskWorker:
         try:
             value = encode_value(result)
             self._task.result_codec.check(result, value)
-            outcome = Outcome(value=msgspec.Raw(value))
+            outcome = Outcome(value=msgspec.Raw(value), digest=digest_of(job))
         except Exception as error:  # a validator may raise anything, and the job must not run again
             reason = error.message if isinstance(error, BadRequest) else explain(error) or type(error).__name__
-            log.error("a task has returned an invalid result", extra={"task": self._task.name, "error": reason})
-            outcome = Outcome(error=Failed(f"the job has run, but its result is invalid: {reason}"))
+            failed = Failed.of_result(f"is invalid: {reason}")
+            log.error("a task has returned an invalid result", extra={"task": self._task.name, "error": failed.reason})
+            outcome = Outcome(error=failed, digest=digest_of(job))
         await self._results.store(job.id, outcome)
 
     def open_dead_letters(self) -> AbstractAsyncContextManager[PopConsumer] | None:
@@ -194,7 +199,8 @@ class TaskWorker:
         if WANTS_RESULT in letter.properties:
             found = letter.all_properties
             failed = Failed(found.get(properties.DLQ_REASON, ""), found.get(properties.DLQ_ERROR_TYPE, ""))
-            message = result_message(self._task.settings.results_topic, letter.id, Outcome(error=failed))
+            outcome = Outcome(error=failed, digest=digest_of(letter))
+            message = result_message(self._task.settings.results_topic, letter.id, outcome)
             try:
                 await self._task.results_topic_in(self._client).send(message)
             except TrimqError as error:  # a dead letter may have no attempt left, and a release uses none

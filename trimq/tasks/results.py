@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
 import anyio
 import msgspec
 
 from trimq.client.client import Client
-from trimq.client.model import Message
+from trimq.client.job_status import JobState
+from trimq.client.model import Message, Received
 from trimq.client.timing import Backoff
 from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
+from trimq.message.retry import Failure
 from trimq.tasks.topics import DeclaredTopic
 from trimq.wire.reasons import Reason
 
-__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "is_final", "result_message"]
+__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "digest_of", "is_final", "read_outcome", "result_message"]
 
 log = library_log(__name__)
 
@@ -25,18 +28,34 @@ ATTEMPT_S: Final = 10.0
 
 
 class JobFailed(TrimqError):
-    """Raised for the result of a job that has become a dead letter, or whose result could not be encoded."""
+    """Raised for the result of a job that has none: it is dead or gone, or has run without storing a valid one."""
 
-    def __init__(self, message: str = "", *, id: str = "", error_type: str = "", advice: str | None = None) -> None:
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        id: str = "",
+        error_type: str = "",
+        state: JobState = JobState.DEAD,
+        advice: str | None = None,
+    ) -> None:
         super().__init__(message, advice=advice)
         self.id = id
         self.error_type = error_type
         """The class of the task's last exception, or "" if its worker died."""
+        self.state = state
+        """Dead, gone, or done if it has run."""
 
 
 class Failed(msgspec.Struct, frozen=True):
     reason: str
     type: str = ""
+    has_run: bool = False
+    """Whether the job is done, and only its result is at fault."""
+
+    @classmethod
+    def of_result(cls, problem: str) -> Failed:
+        return cls(Failure(f"the job has run, but its result {problem}").reason, has_run=True)
 
 
 class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,6 +65,29 @@ class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
     error: Failed | None = None
     same_as: str = ""
     """For a job that was not stored because it repeats an idempotency key, the id of the first."""
+    digest: str = ""
+    """That of the job's arguments. Workers of 0.4 leave it out."""
+
+    def may_follow(self, first: Outcome) -> bool:
+        """Return whether this is a result of the same job. Any sender can give its own job another's id."""
+        return not (self.digest and first.digest) or self.digest == first.digest
+
+
+_decode: Final = msgspec.json.Decoder(Outcome).decode
+
+
+def digest_of(job: Received) -> str:
+    return hashlib.blake2s(job.body, digest_size=8).hexdigest()
+
+
+def read_outcome(result: Received) -> Outcome | None:
+    """Return None for another program's message."""
+    try:
+        return _decode(result.body)
+    except RecursionError:
+        return Outcome(error=Failed.of_result("is nested too deeply for this process"))
+    except (msgspec.DecodeError, UnicodeError):
+        return None
 
 
 def result_message(topic: str, job: str, outcome: Outcome) -> Message:
@@ -83,7 +125,7 @@ class ResultWriter:
                 facts = {"topic": self._topic, "id": job, "error": error}
                 if isinstance(error, BadRequest) and is_final(error) and outcome.error is None:
                     outcome = Outcome(
-                        error=Failed(f"the job has run, but its result cannot be stored: {error.message}")
+                        error=Failed.of_result(f"cannot be stored: {error.message}"), digest=outcome.digest
                     )
                     message = result_message(self._topic, job, outcome)
                 elif self._is_full or is_final(error):

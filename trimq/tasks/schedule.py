@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import Final
 
 from trimq.client.client import Client
-from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.cron import expand
+from trimq.message.properties import LATEST_FOR
 from trimq.tasks.task import TaskSettings
 from trimq.wire.reasons import Reason
 
@@ -81,7 +82,22 @@ class TaskSchedule:
             )
 
     async def _declare(self, cron: str) -> None:
-        await self._client.repeat(self._settings.topic, {}, name=SCHEDULE, cron=cron, zone=self._settings.zone)
+        settings = self._settings
+        properties = {LATEST_FOR: settings.group} if settings.latest_only and await self._has_job_states() else {}
+        await self._client.repeat(
+            settings.topic, {}, name=SCHEDULE, cron=cron, zone=settings.zone, properties=properties
+        )
+
+    async def _has_job_states(self) -> bool:
+        try:
+            await self._client.admin.job(self._settings.topic, SCHEDULE, group=self._settings.group)
+        except BadRequest as error:
+            log.warning(
+                "latest_only has no effect: upgrade the brokers, and then restart a worker",
+                extra={"topic": self._settings.topic, "error": error},
+            )
+            return False
+        return True
 
 
 def _as_stored(cron: str | None) -> str | None:

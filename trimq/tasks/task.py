@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
+import anyio
+
 from trimq.client.bodies import JSON, explain
 from trimq.client.callbacks import report_recovery
 from trimq.client.client import Client
 from trimq.client.connection import Instance, unacknowledged
+from trimq.client.job_status import JobState, JobStatus, as_message_key, error_text
 from trimq.client.model import Message, MessageFields, Receipt, SendStatus
+from trimq.client.outages import through_outage
 from trimq.client.unawaited import noted
 from trimq.client.waits import waiting_for_handler
 from trimq.errors import BadRequest, NoRoute, TrimqError
@@ -59,6 +64,7 @@ class TaskSettings:
     until_done: bool
     cron: str | None
     zone: str
+    latest_only: bool = False
     timeout_s: float | None = None
     invisible_s: float | None = None
     formerly: tuple[tuple[str, str], ...] = ()
@@ -168,21 +174,69 @@ class Definition:
             raise unacknowledged(receipt.status, receipt.id)
         return receipt
 
+    async def status(self, job: str, client: Client) -> JobStatus:
+        status = await client.admin.job(self.settings.topic, job, group=self.settings.group)
+        for former in self.former:
+            if status.state is JobState.UNKNOWN and (found := await former.status(job, client)).sent_at is not None:
+                return found
+        return status
+
+    async def cancel(self, job: str, client: Client) -> bool:
+        settings = (await self._holder(job, client)).settings
+        return await client.admin.cancel_job(settings.topic, job, group=settings.group)
+
+    async def find(self, idempotency_key: str, client: Client) -> str | None:
+        for settings in (task.settings for task in (self, *self.former)):
+            if found := await client.admin.find_jobs(settings.topic, idempotency_key, group=settings.group):
+                return found[0].id
+        return None
+
+    async def _holder(self, job: str, client: Client) -> Definition:
+        """Return the task under the name to which a job was sent."""
+        topic = (await self.status(job, client)).topic if self.former else self.settings.topic
+        return next(task for task in (self, *self.former) if task.settings.topic == topic)
+
+    async def result_by_id(self, job: str, client: Client) -> Any:
+        """Like `result`, for a job that may have been sent under a former name."""
+        holder = self
+        with suppress(BadRequest):  # older brokers cannot tell
+            holder = await through_outage(client.instance, partial(self._holder, job, client))
+        return await holder.result(job, client)
+
     async def result(self, job: str, client: Client) -> Any:
-        readers, topic = client.instance.feature(_ClientState).readers, self.settings.results_topic
-        if topic not in readers:
-            readers[topic] = ResultReader(client, topic)
-        with waiting_for_result(self.settings.topic, client.instance), waiting_for_handler(job):
-            outcome = await readers[topic].wait(job)
-            if (reported := outcome.same_as or job) != job:
-                outcome = await readers[topic].wait(reported)
+        readers, settings = client.instance.feature(_ClientState).readers, self.settings
+        if settings.results_topic not in readers:
+            states = partial(client.admin._job_state, settings.topic, settings.group)
+            readers[settings.results_topic] = ResultReader(client, settings.results_topic, states)
+        reader, reported = readers[settings.results_topic], job
+        with waiting_for_result(settings.topic, client.instance), waiting_for_handler(job):
+            outcome = await reader.wait(job)
+            if isinstance(outcome, Outcome) and (reported := outcome.same_as or job) != job:
+                outcome = await reader.wait(reported)
+        if isinstance(outcome, JobStatus):
+            raise self._without_result(job, outcome)
         if (error := outcome.error) is not None:
             report_recovery(reported)
-            raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
+            text = f"job {job} of {self.name} failed: {error_text(error.type, error.reason)}"
+            state = JobState.DONE if error.has_run else JobState.DEAD
+            raise JobFailed(text, id=job, error_type=error.type, state=state)
         try:
             return self.result_codec.decode(bytes(outcome.value))
         except Exception as invalid:  # a validator may raise anything
-            raise BadRequest(f"the result of job {job} has another type: {explain(invalid)}") from invalid
+            raise BadRequest(f"the result of job {job} has another type: {explain(invalid):.1024}") from invalid
+
+    def _without_result(self, job: str, status: JobStatus) -> JobFailed:
+        if status.state is JobState.DEAD:
+            error_type = "" if status.error is None else status.error.type
+            return JobFailed(
+                f"job {job} of {self.name} failed: {status.error or 'it is dead'}", id=job, error_type=error_type
+            )
+        if status.state is JobState.GONE:
+            return JobFailed(f"job {job} of {self.name} will not run: {status.reason}", id=job, state=status.state)
+        advice = "its first sender has asked for none, or the result has expired"
+        return JobFailed(
+            f"job {job} of {self.name} is done, but has no result", id=job, state=status.state, advice=advice
+        )
 
 
 class RelayedJobs:
@@ -216,7 +270,7 @@ class _JobBase:
             raise BadRequest(f"task {self._task.name} stores no results", advice=advice)
         if not self._wants_result:
             raise BadRequest(f"job {self.id} was sent with result=False", advice="")
-        return partial(self._task.result, self.id)
+        return partial(self._task.result if self.receipt else self._task.result_by_id, self.id)
 
 
 class Job(_JobBase, Generic[R]):
@@ -224,15 +278,25 @@ class Job(_JobBase, Generic[R]):
 
     __slots__ = ()
 
-    async def result(self) -> R:
-        """Wait for the job to end, and return what the task returned. Limit the wait with a cancel scope or timeout.
+    async def result(self, *, timeout: float | timedelta | None = None) -> R:
+        """Wait for the job to end, and return what the task returned. For an unknown job, the wait goes on.
 
         Raises:
-            JobFailed: if the job has become a dead letter.
+            JobFailed: if the job is dead or gone, or is done without a result.
+            TimeoutError: after `timeout` seconds. The job continues.
             Denied: if the account may not read the task's results.
         """
-        result: R = await self._task.host._with_client(self._reading())
+        with nullcontext() if timeout is None else anyio.fail_after(_seconds(timeout)):
+            result: R = await self._task.host._with_client(self._reading())
         return result
+
+    async def status(self) -> JobStatus:
+        """Return what has become of the job: its state, attempt, worker and failures."""
+        return await self._task.host._with_client(partial(self._task.status, self.id))
+
+    async def cancel(self) -> bool:
+        """Remove the job, also if it is dead. Return False if it is running, has ended otherwise, or is unknown."""
+        return await self._task.host._with_client(partial(self._task.cancel, self.id))
 
 
 class BlockingJob(_JobBase, Generic[R]):
@@ -240,10 +304,22 @@ class BlockingJob(_JobBase, Generic[R]):
 
     __slots__ = ()
 
-    def result(self, *, timeout: float | None = None) -> R:
-        """Like `Job.result`. Raises `TimeoutError` after `timeout` seconds, and the job continues."""
-        result: R = self._task.host._with_client_blocking(self._reading(), timeout)
+    def result(self, *, timeout: float | timedelta | None = None) -> R:
+        """Like `Job.result`."""
+        result: R = self._task.host._with_client_blocking(self._reading(), _seconds(timeout))
         return result
+
+    def status(self) -> JobStatus:
+        """Like `Job.status`."""
+        return self._task.host._with_client_blocking(partial(self._task.status, self.id), None)
+
+    def cancel(self) -> bool:
+        """Like `Job.cancel`."""
+        return self._task.host._with_client_blocking(partial(self._task.cancel, self.id), None)
+
+
+def _seconds(timeout: float | timedelta | None) -> float | None:
+    return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
 
 
 class _Sender(Generic[P]):
@@ -297,6 +373,8 @@ class _Sender(Generic[P]):
         fields: MessageFields = {**self._fields, "content_type": JSON}
         if task.settings.priorities is not None:
             fields.setdefault("priority", 0)
+        if isinstance(key := fields.get("idempotency_key"), str) and key.isprintable() and key:
+            fields["keys"] = [as_message_key(key)]
         if task.has_results and self._wants_result:
             fields["properties"] = {WANTS_RESULT: "1"}
         return Message.of(task.settings.topic, body, **fields)
@@ -313,6 +391,11 @@ class BlockingTask(_Sender[P], Generic[P, R]):
     def job(self, id: str) -> BlockingJob[R]:
         """Return the job with this id, which any process may have sent."""
         return BlockingJob(self._task, _checked_id(id))
+
+    def find(self, idempotency_key: str) -> BlockingJob[R] | None:
+        """Like `Task.find`."""
+        id = self._task.host._with_client_blocking(partial(self._task.find, idempotency_key), None)
+        return None if id is None else BlockingJob(self._task, id)
 
 
 class Task(_Sender[P], Generic[P, R]):
@@ -352,6 +435,11 @@ class Task(_Sender[P], Generic[P, R]):
     def job(self, id: str) -> Job[R]:
         """Return the job with this id, which any process may have sent."""
         return Job(self._task, _checked_id(id))
+
+    async def find(self, idempotency_key: str) -> Job[R] | None:
+        """Return the newest job that was sent with this key, also after the key's window, or None."""
+        id = await self._task.host._with_client(partial(self._task.find, idempotency_key))
+        return None if id is None else Job(self._task, id)
 
     @property
     def blocking(self) -> BlockingTask[P, R]:

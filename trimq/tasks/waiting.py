@@ -1,33 +1,37 @@
 """Waits for the results of jobs.
 
-All callers of one client share one reading of the end of the results topic. A result from before that reading began is
-looked up in the key index. Few lookups run at once, so any number of callers is a light load on the brokers.
+A result that is stored during the wait comes from `ResultFeed`, and an earlier one from the key index. Meanwhile the
+brokers are asked for the job's state, since it may end without a result. Few requests run at once, so any number of
+callers is a light load on the brokers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import chain, repeat
+from typing import Final, NamedTuple
 
 import anyio
 import anyio.abc
-import msgspec
 
 from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.encoding import decode_records
+from trimq.client.job_status import JobState, JobStatus
 from trimq.client.model import EVERYTHING, Queue, Received
-from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer
+from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff
 from trimq.errors import Denied, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.tasks.results import Outcome
+from trimq.tasks.result_feed import ResultFeed
+from trimq.tasks.results import Outcome, read_outcome
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import QueryMessageHeader
+from trimq.wire.leader_reads import AT_LEADER
 from trimq.wire.reasons import Reason
 
 __all__ = ["ResultReader"]
@@ -37,41 +41,55 @@ log = library_log(__name__)
 CHECK_S: Final = 5.0
 """How often a caller checks the cached route for new queues."""
 FIND_S: Final = 0.5
-POLL_S: Final = 15.0
-LOOK_AGAIN_S: Final = (10.0, 60.0, 600.0)
-"""The pauses between a caller's lookups. They are repeated, because a replica that lags may have responded."""
+ASK_AFTER_S: Final = (1.0, 4.0, 10.0, 30.0)
+"""The pauses between a caller's requests for its job's state. The last repeats."""
+ASK_APART_S: Final = 0.05
+"""The least time between those of all callers."""
 LOOKUPS_MAX: Final = 4
-EXPECTED_MAX: Final = 10_000
+
+
+class _Stored(NamedTuple):
+    at_ms: int
+    outcome: Outcome
+    is_fresh: bool
+    """Whether it was stored during the wait."""
 
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
     job: str
+    prefix: str
     searched: set[Queue]
-    """The queues that have no earlier result but `outcome`."""
+    """The queues that have no earlier result but `results`."""
     searching: set[Queue] = field(default_factory=set)
+    unreachable: set[Queue] = field(default_factory=set)
     changed: anyio.Event = field(default_factory=anyio.Event)
-    outcome: Outcome | None = None
-    stored_ms: int = 0
-    is_fresh: bool = False
-    """Whether the outcome was stored during the wait."""
+    results: list[_Stored] = field(default_factory=list)
+    ending: JobStatus | None = None
+    """The job's status, if it has ended without a result."""
     failure: TrimqError | None = None
+
+    @property
+    def result(self) -> _Stored | None:
+        """A success stands, because a redriven job may have failed before. Another job under this id does not count."""
+        results = sorted(self.results, key=lambda stored: (stored.is_fresh, stored.at_ms))
+        own = [stored for stored in results if stored.outcome.may_follow(results[0].outcome)]
+        return next((stored for stored in own if stored.outcome.error is None), own[-1] if own else None)
 
 
 class ResultReader:
-    """The results of one task, in one client."""
+    """The results of one task, in one client. `status_of` returns the status of a job by its id."""
 
-    def __init__(self, client: Client, topic: str) -> None:
+    def __init__(self, client: Client, topic: str, status_of: Callable[[str], Awaitable[JobStatus]]) -> None:
         self._client = client
         self._routes = client.instance.routes
         self._topic = topic
+        self._status_of = status_of
         self._waiters: dict[str, list[_Waiter]] = {}
-        self._followed: dict[Queue, anyio.Event] = {}
-        """Each event is set once the queue's reading has its start offset."""
-        self._expected: dict[str, set[Queue]] = {}
-        """The jobs that have no result yet in these queues, which have been read since before they were sent."""
+        self._feed = ResultFeed(client, topic, self._deliver, self._failed)
+        self.expect = self._feed.expect
         self._finding = anyio.Lock(fast_acquire=True)
-        self._lookups, self._repeats = anyio.Semaphore(LOOKUPS_MAX), anyio.Semaphore(1)
+        self._lookups, self._asking = anyio.Semaphore(LOOKUPS_MAX), anyio.Semaphore(1)
         self._is_closed = False
         client.instance.tasks.start_soon(self._end_with_client)
 
@@ -82,57 +100,60 @@ class ResultReader:
             self._is_closed = True
             self._fail_waiters(None)
 
-    def expect(self, job: str) -> None:
-        """Note a job that is about to be sent, so that waiting for it needs no lookup."""
-        if followed := {queue for queue, started in self._followed.items() if started.is_set()}:
-            self._expected[job] = followed
-            if len(self._expected) > EXPECTED_MAX:
-                del self._expected[next(iter(self._expected))]
+    async def wait(self, job: str) -> Outcome | JobStatus:
+        """Return a job's outcome, or its status if it has ended without one, however long that takes.
 
-    async def wait(self, job: str) -> Outcome:
-        """Return a job's outcome, however long that takes. Raises `Denied`, or `Disconnected` at the close."""
-        waiter = _Waiter(job, self._expected.pop(job, set()))
-        self._waiters.setdefault(job, []).append(waiter)
-        try:
-            async with anyio.create_task_group() as tasks:
-                while True:
-                    route, waiter.changed = await self._route(), anyio.Event()
-                    if route is None or waiter.failure is not None or await self._has_ended(waiter, route):
-                        break
-                    self._search(waiter, route, tasks)
-                    with anyio.move_on_after(CHECK_S):
-                        await waiter.changed.wait()
-                tasks.cancel_scope.cancel()
-        finally:
-            self._waiters[job].remove(waiter)
-            if not self._waiters[job]:
-                del self._waiters[job]
+        Raises `Denied`, or `Disconnected` at the close.
+        """
+        with self._feed.wanting(job) as (prefix, without_result):
+            waiter = _Waiter(job, prefix, without_result)
+            self._waiters.setdefault(job, []).append(waiter)
+            try:
+                await self._wait(waiter)
+            finally:
+                self._waiters[job].remove(waiter)
+                if not self._waiters[job]:
+                    del self._waiters[job]
         if waiter.failure is not None:
             raise waiter.failure
-        if waiter.outcome is None:
+        if (result := waiter.result) is not None:
+            return result.outcome
+        if waiter.ending is None:
             raise Disconnected("the application has stopped", advice="get the result with task.job(id)")
-        return waiter.outcome
+        return waiter.ending
+
+    async def _wait(self, waiter: _Waiter) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._keep_asking, waiter, tasks.cancel_scope)
+            while True:
+                route, waiter.changed = await self._route(), anyio.Event()
+                if route is None or waiter.failure is not None or await self._has_result(waiter, route):
+                    break
+                self._search(waiter, route, tasks)
+                with anyio.move_on_after(CHECK_S):
+                    await waiter.changed.wait()
+            tasks.cancel_scope.cancel()
 
     async def _route(self) -> Route | None:
         """Return the route once the first worker has created the topic, or None once the client is closed."""
         async with self._finding:
             while not self._is_closed:
-                if self._followed and (route := self._routes.known(self._topic)):  # following keeps it fresh
+                if self._feed.is_active and (route := self._routes.known(self._topic)):  # following keeps it fresh
                     return route
                 with suppress(TrimqError):
                     await self._routes.refresh(self._topic)
                 if route := self._routes.known(self._topic):
-                    self._start_following(route)
                     return route
                 await anyio.sleep(FIND_S)
         return None
 
-    async def _has_ended(self, waiter: _Waiter, route: Route) -> bool:
+    async def _has_result(self, waiter: _Waiter, route: Route) -> bool:
         """An old error does not count until every replica group has been searched for the success of a redrive."""
-        if waiter.outcome is None:
+        result = waiter.result
+        if result is None:
             return False
-        if waiter.is_fresh or waiter.outcome.error is None:
-            return True
+        if result.is_fresh or result.outcome.error is None:
+            return (waiter.searched | waiter.unreachable).issuperset(route.read_queues)
         with suppress(TrimqError):
             if waiter.searched.issuperset(route.read_queues):
                 await self._client.instance.namesrv.require_all(self._topic)
@@ -140,38 +161,71 @@ class ResultReader:
         return False
 
     def _search(self, waiter: _Waiter, route: Route, tasks: anyio.abc.TaskGroup) -> None:
-        self._start_following(route)
-        new = set(route.read_queues) - waiter.searching
-        waiter.searching |= new
+        new = [queue for queue in route.read_queues if queue not in waiter.searching]
+        waiter.searching.update(new)
         for group in sorted({self._routes.owner(queue) for queue in new}):
             queues = [queue for queue in new if self._routes.owner(queue) == group]
-            tasks.start_soon(self._keep_looking, waiter, group, queues)
+            starts = [self._feed.follow(waiter.prefix, queue) for queue in queues]
+            if not waiter.searched.issuperset(queues):
+                tasks.start_soon(self._keep_looking, waiter, group, queues, starts)
 
-    async def _keep_looking(self, waiter: _Waiter, group: str, queues: Collection[Queue]) -> None:
-        for queue in queues:
-            await self._followed.get(queue, anyio.Event()).wait()  # it is missing only after the close
-        backoff, pauses = Backoff(self._client.instance.rng), iter(LOOK_AGAIN_S)
-        while not waiter.searched.issuperset(queues):
-            if await self._look_up(waiter, group, self._lookups):
-                waiter.searched.update(queues)
-                waiter.changed.set()
-            else:
-                await anyio.sleep(backoff.next_s())
+    async def _keep_looking(
+        self, waiter: _Waiter, group: str, queues: Collection[Queue], starts: Iterable[anyio.Event]
+    ) -> None:
+        backoff = Backoff(self._client.instance.rng)
+        with anyio.move_on_after(FIND_S) as waiting:
+            for started in starts:
+                await started.wait()
+        if waiting.cancelled_caught:
+            self._note(waiter, waiter.unreachable, queues)
+        for started in starts:
+            await started.wait()
         while True:
-            await anyio.sleep(next(pauses, LOOK_AGAIN_S[-1]))
-            await self._look_up(waiter, group, self._repeats)
+            async with self._lookups:
+                if await self._look_up(waiter, group):
+                    break
+            self._note(waiter, waiter.unreachable, queues)
+            await anyio.sleep(backoff.next_s())
+        self._note(waiter, waiter.searched, queues)
 
-    async def _look_up(self, waiter: _Waiter, group: str, turns: anyio.Semaphore) -> bool:
+    @staticmethod
+    def _note(waiter: _Waiter, known: set[Queue], queues: Collection[Queue]) -> None:
+        known.update(queues)
+        waiter.changed.set()
+
+    async def _keep_asking(self, waiter: _Waiter, waiting: anyio.CancelScope) -> None:
+        for pause_s in chain(ASK_AFTER_S, repeat(ASK_AFTER_S[-1])):
+            await anyio.sleep(pause_s)
+            async with self._asking:
+                with suppress(TrimqError):
+                    waiter.ending = await self._ending(waiter)
+                if waiter.ending is not None:
+                    waiting.cancel()
+                await anyio.sleep(ASK_APART_S)
+
+    async def _ending(self, waiter: _Waiter) -> JobStatus | None:
+        """Return a job's status if it has ended, and no result is stored. A worker stores that before it finishes."""
+        status = None
+        with suppress(TrimqError):  # as from an older broker
+            status = await self._status_of(waiter.job)
+        if status is not None and not status.has_ended and status.state is not JobState.UNKNOWN:
+            return None
+        await self._client.instance.namesrv.require_all(self._topic)
+        route = await self._routes.refresh(self._topic)
+        responses = [await self._look_up(waiter, group.name) for group in (route.groups if route else ())]
+        is_final = status is not None and status.has_ended and all(responses) and not waiter.results
+        return status if is_final else None
+
+    async def _look_up(self, waiter: _Waiter, group: str) -> bool:
         """Search one replica group. Return whether it has responded."""
-        ext = QueryMessageHeader(
+        header = QueryMessageHeader(
             topic=self._topic, key=waiter.job, max_num=32, begin_timestamp=0, end_timestamp=1 << 62
-        ).to_ext()
+        )
+        command = Command(code=RequestCode.QUERY_MESSAGE, ext=header.to_ext() | {AT_LEADER: "true"})
         try:
-            async with turns:
-                response = await self._client.instance.call(group, Command(code=RequestCode.QUERY_MESSAGE, ext=ext))
+            response = await self._client.instance.call(group, command)
             if response.code == ResponseCode.SUCCESS:
-                found = decode_records(response.body, Queue(self._topic, group, 0), EVERYTHING, UNACKNOWLEDGED)
-                for message in sorted(found, key=lambda message: message.stored_ms):
+                for message in decode_records(response.body, Queue(self._topic, group, 0), EVERYTHING, UNACKNOWLEDGED):
                     self._deliver(message, is_fresh=False)
             elif response.code != ResponseCode.QUERY_NOT_FOUND:
                 raise refusal(response, group)
@@ -193,49 +247,10 @@ class ResultReader:
             waiter.failure = error
             waiter.changed.set()
 
-    def _deliver(self, message: Received, *, is_fresh: bool) -> None:
-        """Pass a result to its callers. A success stands, because a redriven job may have failed before."""
-        self._expected.pop(job := " ".join(message.keys), None)
-        for waiter in self._waiters.get(job, ()):
-            with suppress(msgspec.DecodeError):  # another program's message
-                outcome = msgspec.json.decode(message.body, type=Outcome)
-                is_later = is_fresh or outcome.error is None or message.stored_ms >= waiter.stored_ms
-                if waiter.outcome is None or (waiter.outcome.error is not None and is_later):
-                    waiter.outcome, waiter.stored_ms = outcome, message.stored_ms
-                    waiter.is_fresh |= is_fresh
-                    waiter.changed.set()
-
-    def _start_following(self, route: Route) -> None:
-        for queue in route.read_queues:
-            if queue not in self._followed and not self._is_closed:
-                self._followed[queue] = anyio.Event()
-                self._client.instance.tasks.start_soon(self._follow, queue)
-
-    async def _follow(self, queue: Queue) -> None:
-        """Read a queue from its end, for as long as anybody waits."""
-        self._routes.want(self._topic)
-        try:
-            async with self._client.pull() as reader:
-                await self._read_on(reader, queue)
-        finally:
-            self._routes.unwant(self._topic)
-
-    async def _read_on(self, reader: PullConsumer, queue: Queue) -> None:
-        offset, backoff = None, Backoff(self._client.instance.rng)
-        try:
-            while self._waiters:
-                try:
-                    if offset is None:
-                        offset = (await reader.bounds(queue))[1]
-                        self._followed[queue].set()
-                    batch = await reader.read(queue, offset, max=256, wait=POLL_S)
-                except TrimqError as error:
-                    self._failed(error)
-                    await anyio.sleep(backoff.next_s())
-                    continue
-                offset = batch.first_offset if batch.next_offset < offset else batch.next_offset  # it was recreated
-                for message in batch.messages:
-                    self._deliver(message, is_fresh=True)
-        finally:
-            del self._followed[queue]
-            self._expected.clear()
+    def _deliver(self, message: Received, *, is_fresh: bool = True) -> None:
+        for waiter in self._waiters.get(" ".join(message.keys), ()):
+            if (outcome := read_outcome(message)) is None:
+                continue
+            if (stored := _Stored(message.stored_ms, outcome, is_fresh)) not in waiter.results:
+                waiter.results.append(stored)
+                waiter.changed.set()

@@ -253,6 +253,11 @@ class RequestCode(IntEnum):
     """trimq extension: list a topic's idempotency keys for a replica group that changes their placement."""
     SEND_ONCE = 9099
     """trimq extension: store messages unless their idempotency key is known. Body: `trimq.wire.body.once`."""
+    GET_JOBS = 9110
+    """trimq extension, like the next three: get what has become of messages. Body: `trimq.wire.body.jobs`."""
+    LIST_JOBS = 9111
+    COUNT_JOBS = 9112
+    CHANGE_JOB = 9113
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -91,6 +91,7 @@ def hide_request(
     *,
     release: bool = False,
     event: str = "",
+    failure: str = "",
 ) -> Command:
     """Return a request that makes a message invisible for `invisible_ms` from now.
 
@@ -106,6 +107,7 @@ def hide_request(
         bname=broker,
         suspend=release or None,
         event=event,
+        failure=failure,
     )
     return Command(code=RequestCode.CHANGE_MESSAGE_INVISIBLETIME, ext=header.to_ext())
 

@@ -295,7 +295,7 @@ class LiteBacklog:
         offsets = list(offsets)  # a subqueue's own offsets change meanwhile
         for at in range(0, len(offsets), OPS_MAX):
             change = Change()
-            self._cursors.at(self.gid, key).finish(change, offsets[at : at + OPS_MAX])
+            self._cursors.at(self.gid, key).drop(change, offsets[at : at + OPS_MAX], 0)
             self._cursors.write(change)
 
     def _enqueue(self, key: int, names_by_offset: Mapping[int, str], following: int) -> None:

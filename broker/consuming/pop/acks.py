@@ -13,13 +13,18 @@ from typing import TYPE_CHECKING
 
 from broker.auth.rights import ACK, CONSUME_ALL
 from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.jobs.notes import Note, Notes
+from broker.consuming.jobs.workers import Workers, worker_of
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
 from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.hooks import Component
 from broker.log.requests import Response
+from broker.metadata.retry_topics import subscribed_topic
 from broker.server.request import QueueElsewhere, Refused, Request, TypedRequest, later, success
 from broker.server.routes import Needs, hot_route, route
 from trimq.message.pop import ORDER_REVIVE_QUEUE, Handle, real_topic
+from trimq.message.retry import Failure
+from trimq.wire.body.jobs import FailureReport, FailureRow
 from trimq.wire.body.pop import BatchAckRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
@@ -51,7 +56,9 @@ RUN_MAX = 1_024
 class AckProcessor(Component):
     """Decodes the requests that settle or extend a delivery. Requires a leader that admits writes."""
 
-    def __init__(self, cursors: Cursors, handles: Handles, counters: Counters) -> None:
+    def __init__(self, cursors: Cursors, handles: Handles, counters: Counters, notes: Notes, workers: Workers) -> None:
+        self._notes = notes
+        self._workers = workers
         self._cursors = cursors
         self._handles = handles
         self._counters = counters
@@ -132,8 +139,26 @@ class AckProcessor(Component):
             pop_time=handle.pop_ms, invisible_time=invisible_ms, revive_qid=handle.revive_queue
         ).to_ext()
         frame = encode_response(request.opaque, later(request, reply).serialize, ResponseCode.SUCCESS, ext)
+        if change and header.event == FAILED and header.failure and self._cursors.has_history:
+            self._notes.write(change, [self._failure_note(cursor, header, reply)], later(request, reply, frame))
+            return None
         self._cursors.write(change, [later(request, reply, frame)])
+        if not header.suspend and header.event in ("", STARTED):
+            self._workers.note(cursor, handle.pop_ms, [header.offset], reply)
         return None
+
+    def _failure_note(self, cursor: Cursor, header: ChangeInvisibleHeader, reply: ReplyTo) -> Note:
+        report = FailureReport.from_json(header.failure.encode(errors="replace"))
+        cause = Failure(report.reason, report.type, traceback=report.traceback, worker=worker_of(reply))
+        failure = FailureRow(
+            attempt=report.attempt,
+            atMs=self._cursors.log_time(),
+            type=cause.error_type,
+            reason=cause.reason,
+            traceback=cause.traceback,
+            worker=cause.worker,
+        )
+        return Note(cursor.gid, subscribed_topic(header.topic, header.consumer_group), report.id, failure)
 
     def _change(self, change: Change, cursor: Cursor, header: ChangeInvisibleHeader, pop_ms: int) -> int | None:
         """Apply a change of the invisible time. Return the new deadline, or None if the handle is not valid for it."""

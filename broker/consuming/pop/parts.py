@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from broker.consuming.cursor import Change, Cursor
 from broker.consuming.pop.keys import KeyChains
 from broker.metadata.leases import Lease
+from broker.metadata.skips import gaps, runs
 from broker.server.request import Refused
 from broker.topics.queue import Queue
 from trimq.errors import BadRequest, RecordError
@@ -42,6 +43,7 @@ class Part:
     refusal: Refused | None = None
     skipped: bool = False
     """Whether messages were skipped for good, because they have expired or a push consumer has finished them."""
+    is_filtered: bool = False
     expanded: int = 0
     """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
     incomplete: bool = False
@@ -96,14 +98,28 @@ class Part:
 
     def lease(self, change: Change, lease: Lease) -> None:
         """Lease the messages, and finish those that turned out to be deleted, expired or unwanted."""
+        cursor, unread = self.cursor, self.cursor.next
         if self.returned:
             examined = self.returned[: bisect_left(self.returned, self.next)]
-            dropped = sorted({*examined}.difference(self.offsets))
-            self.cursor.take_again(change, self.offsets, lease, self.following, dropped)
+            cursor.take_again(change, self.offsets, lease, self.following)
+            cursor.drop(change, [*{*examined}.difference(self.offsets)], self.queue.bounds()[0])
         else:
-            self.cursor.take_unread(change, self.offsets, lease, self.next)
-            self.cursor.park(change, self.parked, self.next)
-        self.cursor.finish(change, self.obsolete)
+            cursor.take_unread(change, self.offsets, lease, self.next)
+            cursor.park(change, self.parked, self.next)
+        if self.returned or self.next - unread != len(self.offsets):
+            self._note_skips(change, unread)
+        if self.obsolete:
+            first = self.queue.bounds()[0]
+            cursor.drop(change, [offset for offset in self.obsolete if offset < first], first)
+            cursor.finish(change, [offset for offset in self.obsolete if offset >= first])
+
+    def _note_skips(self, change: Change, unread: int) -> None:
+        """Most gaps of a filter or of compaction are not recorded. They are many, and the message itself tells."""
+        start, end = (self.unread, self.following) if self.returned else (self.start, self.next)
+        if not self.skipped and (self.is_filtered or self.queue.topic.compacted):
+            end = start
+        taken = runs(sorted([*self.offsets, *self.parked]))
+        self.cursor.note_skips(change, gaps(unread, end, taken), self.queue.bounds()[0])
 
     @property
     def size(self) -> int:

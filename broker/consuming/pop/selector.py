@@ -290,6 +290,7 @@ class PopSelector(Component):
     async def _fetch(self, wait: PopWait, part: Part) -> Gathered:
         """Read a part from disk. Return it even without messages, or the next read would start at the same offset."""
         count, size = self.allowance(part, wait.count), self._config.cold_bytes
+        expired = self._counters.expired_messages
         found = await part.queue.fetch(wait, wanted_of(wait, part), part.start, count, size, counted=False)
         if (queue := self._queues.find(part.key)) is None or found.next_offset <= part.start:
             return Gathered()
@@ -299,6 +300,7 @@ class PopSelector(Component):
             return Gathered()
         if fresh is None or (fresh.start, bool(fresh.returned)) != (part.start, bool(part.returned)):
             return Gathered()
+        fresh.skipped = self._counters.expired_messages > expired
         self.fill(wait, fresh, found, wait.count)
         return Gathered([fresh], fresh.rest)
 
@@ -407,6 +409,7 @@ class PopSelector(Component):
         """Add up to `count` of the found records to a part. `used` is the decompressed size of the preceding parts."""
         wait.pay_for_scan(found)
         part.next, finished = found.next_offset, part.cursor.pushed.finished
+        part.is_filtered = part.flag == NORMAL and (wait.filter.codes, wait.filter.test) != (None, None)
         chains, key, taken = part.chains, b"", set[bytes]()
         for raw in found.parts:
             for head in iter_records(raw):

@@ -17,6 +17,7 @@ import trio
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursors
+from broker.consuming.jobs.workers import Workers
 from broker.consuming.pop.checks import check_permissions
 from broker.consuming.pop.parts import Fetch, Gathered
 from broker.consuming.pop.responses import TYPES, PopResponses
@@ -65,6 +66,7 @@ class PopServer(Component):
         counters: Counters,
         pools: WorkerPools,
         cursors: Cursors,
+        workers: Workers,
     ) -> None:
         self.waits = PopWaits(total_max=config.held_pulls_max)
         self.waking = PopWaking(self.waits, admission, self.serve)
@@ -73,6 +75,7 @@ class PopServer(Component):
         self._counters = counters
         self._pools = pools
         self._cursors = cursors
+        self._workers = workers
         self._responses = PopResponses(config.broker_name, clock)
         self._dismiss, self._dismissed = trio.open_memory_channel[list[PopWait]](math.inf)
         cursors.on_available.append(self.waking.visible_again)
@@ -146,6 +149,8 @@ class PopServer(Component):
         wait.subscription.strategy.taken(wait, got.parts)
         if not found:
             return False
+        for part in found:
+            self._workers.note(part.cursor, pop_ms, part.offsets, wait.reply)
         self.waits.release(wait)
         self._counters.pop_messages += got.count
         self._counters.gave(got.count, sum(part.size for part in found), wait.topic, wait.group)

@@ -28,7 +28,7 @@ class GroupRetryPolicy(Body, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, policy: RetryPolicy) -> GroupRetryPolicy:
-        delays = policy.delays
+        delays = policy.delays_s
         if delays is None:
             return cls()
         if not isinstance(delays, Exponential):

@@ -168,6 +168,8 @@ class ChangeInvisibleHeader(Header, frozen=True, kw_only=True):
     """If true, the redelivery after that time does not use up an attempt."""
     event: str = ""
     """trimq extension: `STARTED`, which leaves the invisible time as it is, `FAILED` or `ABANDONED`."""
+    failure: str = ""
+    """trimq extension: with `FAILED`, a `trimq.wire.body.jobs.FailureReport` as JSON."""
 
 
 class ChangeInvisibleResponse(Header, frozen=True, kw_only=True):

@@ -175,6 +175,8 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the failure reason, stored with a dead letter."""
     error_type: str = ""
     """trimq extension: the class of the handler's exception, stored with a dead letter."""
+    traceback: str = ""
+    """trimq extension: its traceback, stored with a dead letter."""
     handle: str = ""
     """trimq extension: the handle of a popped message, whose lease ends in the same entry. `attempt` is then exact."""
     handle_topic: str = ""

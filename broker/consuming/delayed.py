@@ -1,17 +1,18 @@
-"""Counts the retries that wait at a delay level or in the timer, for the backlog of their consumer groups.
+"""Counts and lists the messages that wait at a delay level or in the timer, by the topic that they will enter.
 
-They are mixed in with all other delayed messages. Each of those is read once, when a backlog is requested, and one
+Those of all topics are mixed. Each of them is read once, when a count is requested, and one
 request reads only a limited number. With very many delayed messages, the count is therefore too low until later
 requests have caught up.
 """
 
 from __future__ import annotations
 
+import heapq
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from itertools import compress, repeat
+from itertools import compress, islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -19,7 +20,6 @@ import trio
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import TIMER_TOPIC, due_of
 from broker.metadata.ops import key_of
-from broker.metadata.retry_topics import is_retry
 from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.topics import retried_topic
 from broker.slices import Sliced
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from broker.metadata.state import GroupState
     from broker.store.message_store import MessageStore
 
-__all__ = ["DelayedRetryCounts"]
+__all__ = ["DelayedMessages"]
 
 READS_MAX: Final = 32
 """The maximum number of reads for one request."""
@@ -42,7 +42,7 @@ SWEEP_SLACK: Final = 1_024
 
 
 class _Kind(NamedTuple):
-    """What the retries of a `_Run` have in common, beside their retry topic."""
+    """What the messages of a `_Run` have in common, beside their topic."""
 
     queue: int
     is_timed: bool
@@ -51,7 +51,7 @@ class _Kind(NamedTuple):
 
 
 class _Run:
-    """Retries in the order of their delivery, at 24 bytes each. Those at a delay level have a due time of 0."""
+    """Messages in the order of their delivery, at 24 bytes each. Those at a delay level have a due time of 0."""
 
     __slots__ = ("dues", "offsets", "positions")
 
@@ -68,34 +68,47 @@ class _Run:
         for column in self.dues, self.offsets, self.positions:
             column[:] = array("q", compress(column, kept))
 
+    def following(self, start: tuple[int, int]) -> Iterator[tuple[int, int]]:
+        def pair(at: int) -> tuple[int, int]:
+            return self.dues[at], self.positions[at]
+
+        indexes = range(len(self.dues))
+        return map(pair, indexes[bisect_left(indexes, start, key=pair) :])
+
     def drop_through(self, due_ms: int, offset: int) -> None:
         done = bisect_right(range(len(self.dues)), (due_ms, offset), key=lambda at: (self.dues[at], self.offsets[at]))
         del self.dues[:done], self.offsets[:done], self.positions[:done]
 
 
-class DelayedRetryCounts:
-    """The delayed retry counts of one replica."""
+class DelayedMessages:
+    """The delayed messages of one replica, for the topics that are `wanted`."""
 
-    def __init__(self, state: GroupState, store: MessageStore) -> None:
+    def __init__(self, state: GroupState, store: MessageStore, wanted: Callable[[str], bool]) -> None:
+        self._wanted = wanted
         self._state = state
         self._store = store
         self._read_to: dict[int, int] = {}
-        self._retries: dict[str, dict[_Kind, _Run]] = {}
+        self._waiting: dict[str, dict[_Kind, _Run]] = {}
         self._until_sweep = 0
-        """How many more retries to read before those of all topics are pruned."""
+        """How many more messages to read before those of all topics are pruned."""
         self._lock = trio.Lock()
 
     def count(self, topic: str, origins: Collection[bytes] | None = None) -> int:
-        """Count the retries that will enter a retry topic, as of the last `refresh`, optionally only from `origins`."""
-        runs = self._retries.pop(topic, {})
+        """Count the messages that will enter a topic, as of the last `refresh`, optionally only from `origins`."""
+        runs = self._waiting.pop(topic, {})
         for kind, run in runs.items():
             self._prune(topic, kind, run)
         if runs := {kind: run for kind, run in runs.items() if run.offsets}:
-            self._retries[topic] = runs
+            self._waiting[topic] = runs
         return sum(len(run.offsets) for kind, run in runs.items() if origins is None or kind.origin in origins)
 
+    def waiting(self, topic: str, start: tuple[int, int], most: int) -> list[tuple[int, int]]:
+        """Return the due times and log positions of the next messages for a topic, from such a pair on."""
+        self.count(topic)
+        return list(islice(heapq.merge(*(run.following(start) for run in self._waiting.get(topic, {}).values())), most))
+
     def _prune(self, topic: str, kind: _Kind, run: _Run) -> None:
-        """Drop the retries that no longer wait. They are looked at one by one only if some have left out of order."""
+        """Drop the messages that no longer wait. They are looked at one by one only if some have left out of order."""
         topics, timers = self._state.topics, self._state.timers
         if kind.is_timed:
             done = timers.done(kind.queue)
@@ -114,17 +127,19 @@ class DelayedRetryCounts:
     def _delivered(self, queue: int) -> int:
         return self._state.rows.get(DELAY_OFFSETS, queue + 1) or 0
 
-    async def refresh(self) -> None:
-        """Read the delayed messages that were stored since the last call."""
+    async def refresh(self) -> bool:
+        """Read the delayed messages that were stored since the last call. Return False if some are left."""
         async with self._lock:
             if self._until_sweep <= 0:
-                self._until_sweep = SWEEP_SLACK + sum([self.count(topic) async for topic in Sliced(self._retries)])
+                self._until_sweep = SWEEP_SLACK + sum([self.count(topic) async for topic in Sliced(self._waiting)])
             reads = READS_MAX
             with suppress(OSError, StoreError, RecordError):
                 for key, start, timed in self._unread():
                     while reads and start < self._store.queues.next_offset(key):
                         reads -= 1
                         start = self._read_to[key] = await self._read(key, start, timed=timed)
+                return reads > 0
+            return False
 
     def _unread(self) -> Iterator[tuple[int, int, bool]]:
         """Yield the key, the first unread waiting offset, and whether it is a timer queue, for each queue with new
@@ -144,10 +159,10 @@ class DelayedRetryCounts:
         found = await self._store.get_from_disk(key, start, RECORDS_PER_READ, BYTES_PER_READ, None)
         for record in [record for part in found.parts for record in unpack_records(part)]:
             topic = (properties.get(record.properties, b"REAL_TOPIC") or b"").decode(errors="replace")
-            if is_retry(topic):
+            if self._wanted(topic):
                 origin = properties.read_from(record.properties)
                 kind = _Kind(record.queue_id, timed, origin, retried_topic(record))
-                runs = self._retries.setdefault(topic, {})
+                runs = self._waiting.setdefault(topic, {})
                 if kind not in runs:
                     runs[kind] = _Run()
                 runs[kind].add(due_of(record) if timed else 0, record.queue_offset, record.position)

@@ -1,0 +1,189 @@
+"""Lists the jobs in one state, a page at a time.
+
+Each queue proposes offsets from its leases, and only those are read. The queues are merged by time: unfinished jobs
+oldest first, and the others newest first.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.consuming.jobs.finding import Finder, Job, Wanted
+from broker.consuming.jobs.notes import Notes, record_at
+from broker.consuming.jobs.states import Copy, Judge, Reader, closed_letters, id_of
+from broker.deferred.delay_routing import due_of
+from broker.metadata.leases import LeaseState
+from broker.metadata.skips import Cause, gaps
+from trimq.message import names
+from trimq.wire.body.jobs import UNFINISHED, JobState
+
+if TYPE_CHECKING:
+    from broker.consuming.cursor import Cursor
+    from broker.consuming.delayed import DelayedMessages
+    from broker.metadata.state import GroupState
+    from broker.store.message_store import MessageStore
+    from broker.topics.queue import Queue
+    from broker.topics.resolver import Queues
+
+__all__ = ["Lister"]
+
+EXAMINED_PER_JOB: Final = 3
+"""A page ends early once it has read this many times its limit. Some copies turn out to be in another state."""
+PAGE_BYTES: Final = 16 << 20
+_LAST: Final = 1 << 62
+_TIMERS, _CANCELLATIONS = -1, -2
+"""In a cursor, these stand for a queue key."""
+_LEASE_STATES: Final = {
+    JobState.SCHEDULED: (LeaseState.RELEASED,),
+    JobState.WAITING: (LeaseState.READY,),
+    JobState.RUNNING: (LeaseState.STARTED, LeaseState.FETCHED),
+    JobState.RETRYING: (LeaseState.FAILED,),
+}
+
+
+@dataclass(slots=True)
+class _Source:
+    """The next candidates of one queue, in the order of the listing."""
+
+    key: int
+    items: deque[int]
+    read: Callable[[int], Awaitable[Copy | None]]
+    head: Copy | None = None
+
+    @property
+    def time_ms(self) -> int:
+        if self.head is None:
+            return 0
+        return due_of(self.head.record) if self.key == _TIMERS else self.head.record.store_ms
+
+
+class Lister:
+    """Reads the applied state of one replica. Raises like `Finder`."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        queues: Queues,
+        notes: Notes,
+        finder: Finder,
+        timers: DelayedMessages,
+        judge: Callable[[], Judge],
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._queues = queues
+        self._notes = notes
+        self._finder = finder
+        self._timers = timers
+        self._judge = judge
+
+    async def page(
+        self, reader: Reader, state: JobState, limit: int, starts: Mapping[int, int] | None
+    ) -> tuple[list[Job], dict[int, int]]:
+        """Return a page, and the `starts` of the next. Those name the queues that have more."""
+        most, is_ascending = EXAMINED_PER_JOB * limit, state in UNFINISHED
+        sources = await self._sources(reader, state, starts, most + 1)
+        for source in sources:
+            source.head = await source.read(source.items[0])
+        jobs, size = list[Job](), 0
+        for _ in range(most):
+            if not (sources := [source for source in sources if source.items]):
+                break
+            source = (min if is_ascending else max)(sources, key=lambda source: source.time_ms)
+            copy = source.head
+            source.items.popleft()
+            if copy is None and not is_ascending:  # the older ones have left the log too
+                source.items.clear()
+            source.head = await source.read(source.items[0]) if source.items else None
+            if copy is not None and (job := await self._job(reader, state, copy)) is not None:
+                jobs.append(job)
+            size += 0 if copy is None else copy.record.size
+            if len(jobs) >= limit or size >= PAGE_BYTES:
+                break
+            await trio.lowlevel.checkpoint()
+        return jobs, {source.key: source.items[0] for source in sources if source.items}
+
+    async def _job(self, reader: Reader, state: JobState, copy: Copy) -> Job | None:
+        if not reader.owns(copy.record) or self._state.topics.is_orphan(copy.record):
+            return None
+        if state in (JobState.DONE, JobState.GONE):  # only its later copies and its notes can tell
+            wanted = Wanted(id_of(copy.record), since_ms=copy.record.store_ms)
+            found = await self._finder.find(reader, wanted, notes_max=2) if wanted.text else []
+            return next((job for job in found if job.row.state is state and job.copy[1:] == copy[1:]), None)
+        job = Job(self._judge().row(reader, copy), copy, [copy])
+        if job.row.state is not state:
+            return None
+        return await self._finder.with_notes(reader, job, 1)
+
+    async def _sources(
+        self, reader: Reader, state: JobState, starts: Mapping[int, int] | None, most: int
+    ) -> list[_Source]:
+        def start_of(key: int) -> int | None:
+            if starts is None:
+                return 0 if state in UNFINISHED else _LAST
+            return starts.get(key)
+
+        sources = []
+        for name in [names.dlq_topic(reader.group)] if state is JobState.DEAD else reader.queued_in:
+            topic = self._state.topics.get(name.encode())
+            for queue in () if topic is None else self._queues.served(topic):
+                if (start := start_of(queue.key)) is not None:
+                    offsets = deque(islice(self._offsets(reader, state, queue, start), most))
+                    sources.append(_Source(queue.key, offsets, partial(self._finder.copy_at, reader, queue.key)))
+                    await trio.lowlevel.checkpoint()
+        if state is JobState.SCHEDULED and (start := start_of(_TIMERS)) is not None:
+            await self._timers.refresh()
+            timers = self._timers.waiting(reader.topic, divmod(start, _LAST), most)
+            items = deque(due_ms * _LAST + position for due_ms, position in timers)
+            sources.append(_Source(_TIMERS, items, lambda item: self._copy_at(reader, item % _LAST)))
+        if state is JobState.GONE and (start := start_of(_CANCELLATIONS)) is not None:
+            positions = await self._notes.cancellations(reader.gid, before=start + 1, most=most)
+            sources.append(_Source(_CANCELLATIONS, deque(positions), partial(self._cancelled, reader)))
+        return [source for source in sources if source.items]
+
+    def _offsets(self, reader: Reader, state: JobState, queue: Queue, start: int) -> Iterable[int]:
+        """Return the offsets that may be in a state, from `start` on in the order of the listing."""
+        cursor, (first, end) = self._judge().cursor_at(reader.gid, queue.key), queue.bounds()
+        if state is JobState.DEAD:
+            done, marks = closed_letters(self._state.tables, reader.group, queue.key)
+            return (offset for offset in _downwards([(max(first, done), end)], start) if offset not in marks)
+        if state is JobState.GONE:
+            skipped = [(low, high) for low, high, cause in cursor.skips.ranges if cause is not Cause.UNCLEAR]
+            return _downwards([*skipped, (cursor.next, first)], start)
+        if state is JobState.DONE:
+            return _finished(cursor, start)
+        if state is not JobState.WAITING:
+            return cursor.offsets_in(_LEASE_STATES[state], start)
+        unread = gaps(max(start, first, cursor.next), end, cursor.pushed.finished)
+        return chain(cursor.offsets_in(_LEASE_STATES[state], max(start, first)), *(range(*gap) for gap in unread))
+
+    async def _copy_at(self, reader: Reader, position: int) -> Copy | None:
+        record = await record_at(self._store, position)
+        topic = None if record is None else self._state.topics.get(record.topic)
+        if record is None or topic is None:
+            return None
+        return self._finder.copy_of(reader, record) or Copy(record, 0, 0)
+
+    async def _cancelled(self, reader: Reader, position: int) -> Copy | None:
+        note = await self._notes.at(position)
+        if note is None or note.cancellation is None:
+            return await self._copy_at(reader, position)  # the hashes have collided, so it is nobody's job
+        return await self._copy_at(reader, note.cancellation.position) or await self._copy_at(reader, position)
+
+
+def _downwards(ranges: list[tuple[int, int]], start: int) -> Iterator[int]:
+    for first, end in reversed(ranges):
+        yield from range(min(start, end - 1), first - 1, -1)
+
+
+def _finished(cursor: Cursor, start: int) -> Iterator[int]:
+    lease_of, skipped = cursor.lookup(), [skip[:2] for skip in cursor.skips.ranges]
+    return (offset for offset in _downwards([*gaps(0, cursor.next, skipped)], start) if lease_of(offset) is None)
