@@ -615,6 +615,7 @@ class Wiring:
             peers,
             queues,
             cursors,
+            subscriptions,
             backlog,
             members,
             statistics,
@@ -702,7 +703,11 @@ class Wiring:
                 sizes=put_times.sizes,
                 sends=put_times.sends,
             ),
-            lag=self._add(ConsumerLag(state, store, replicator, clock, backlog, consuming.commits.pulled_to)),
+            lag=self._add(
+                ConsumerLag(
+                    state, store, replicator, clock, backlog, consuming.jobs.counts, consuming.commits.pulled_to
+                )
+            ),
             stored=self._add(StoreMetrics(state, store, self.admission, replicator, clock, producing.timers)),
             broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,

@@ -15,8 +15,11 @@ from typing import NamedTuple
 
 import trio
 
+from broker.admin.task_metrics import task_families
 from broker.consuming.backlog import Backlog, QueueBacklog
 from broker.consuming.filter_counts import ScanBudget
+from broker.consuming.jobs.counting import JobCounts
+from broker.consuming.jobs.states import Reader
 from broker.hooks import Component, background_task
 from broker.log.requests import Refused
 from broker.metadata.retry_topics import is_retry
@@ -28,6 +31,7 @@ from trimq.env import Clock
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import is_system_group, is_system_topic
 from trimq.prometheus import Family, gauge
+from trimq.wire.body.jobs import TaskRow
 
 __all__ = ["ConsumerLag"]
 
@@ -98,6 +102,7 @@ class _Scrape:
     queues_of: str
     done: trio.Event
     lags: list[_Lag] | None = None
+    tasks: Sequence[TaskRow] = ()
 
 
 class ConsumerLag(Component):
@@ -110,6 +115,7 @@ class ConsumerLag(Component):
         replicator: RaftReplicator,
         clock: Clock,
         backlog: Backlog,
+        jobs: JobCounts,
         pulled_to: Callable[[str, str, int], int],
     ) -> None:
         """`pulled_to(group, topic, queue)` returns the offset up to which the group has received messages."""
@@ -119,6 +125,7 @@ class ConsumerLag(Component):
         self._clock = clock
         self._pulled_to = pulled_to
         self._backlog = backlog
+        self._jobs = jobs
         self._invoke, self._requested = trio.open_memory_channel[_Scrape](PAGES_MAX)
         self._known: dict[tuple[object, ...], int] = {}
         self._scanned = 0
@@ -134,6 +141,7 @@ class ConsumerLag(Component):
         lags = await self._lags(queues_of, ScanBudget(reads=False)) if scrape.lags is None else scrape.lags
         reported = lags[:SERIES_MAX]
         return [
+            *task_families(scrape.tasks[:SERIES_MAX], self._clock.wall_ms()),
             Family(
                 "rocketmq_consumer_lag_messages",
                 "gauge",
@@ -213,7 +221,13 @@ class ConsumerLag(Component):
             with suppress(Refused, StoreError, OSError):
                 scrape.lags = await self._lags(scrape.queues_of, await self._backlog.begin())
                 await self._read_details(scrape.lags[:SERIES_MAX])
+                if not scrape.queues_of:
+                    scrape.tasks, _ = await self._jobs.rows(self._is_task)
             scrape.done.set()
+
+    def _is_task(self, reader: Reader) -> bool:
+        topic = self._state.topics.get(reader.topic.encode())
+        return topic is not None and topic.is_kept
 
     async def _read_details(self, lags: Sequence[_Lag]) -> None:
         """Fill in ages and sizes. Read the ages first, because alerts depend on them."""

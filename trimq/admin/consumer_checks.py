@@ -22,6 +22,7 @@ from trimq.admin.consumers import (
 from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.session import Session, in_parallel
+from trimq.admin.task_checks import of_task, read_tasks
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import TrimqError
@@ -57,8 +58,16 @@ async def of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[st
     """Check consumer groups at these leaders. Replica groups without a leader have their own findings."""
     consumers = await summaries(session, leaders=leaders)
     online = [each for each in consumers if each.consumers and not is_internal_group(each.group)]
+    started = {each.group for each in consumers if each.behind or each.consumers}
+    of_tasks = [
+        (task.group, finding)
+        for task in await read_tasks(session, leaders)
+        for finding in of_task(task, clock.wall_ms() - LATE_MS, has_started=task.group in started)
+    ]
+    explained = {group for group, _ in of_tasks}
+    online = [each for each in online if each.group not in explained]
     delays = await in_parallel(online, partial(_of_delays, session, clock, leaders))
-    return [*of_consumers(consumers), *(finding for each in delays for finding in each)]
+    return [*of_consumers(consumers), *(each for _, each in of_tasks), *(each for found in delays for each in found)]
 
 
 async def _of_delays(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:

@@ -79,6 +79,7 @@ __all__ = [
     "Reason",
     "Reasons",
     "Redriven",
+    "dead_letter_of",
     "open_since",
     "require_group",
 ]
@@ -305,7 +306,7 @@ class DeadLetterAdmin(AdminBase):
         progress = await self._redriven(group, queues)
 
         def letter(message: Received) -> DeadLetterMessage:
-            return _dead_letter(message, redriven=message.offset in progress.get(message.queue, ()))
+            return dead_letter_of(message, redriven=message.offset in progress.get(message.queue, ()))
 
         def matches(message: Received) -> bool:
             it = letter(message)
@@ -409,7 +410,7 @@ class DeadLetters:
                 for message in batch.messages:
                     redriven = message.offset in progress
                     if message.offset < end and (again or not redriven):
-                        yield _dead_letter(message, redriven=redriven)
+                        yield dead_letter_of(message, redriven=redriven)
                 if batch.next_offset <= at:
                     break
                 at = batch.next_offset
@@ -461,7 +462,7 @@ class DeadLetters:
             for message in (await self._reader.read(queue, offset, max=1, wait=0)).messages:
                 if message.offset == offset:
                     progress = await redrive_progress(self._instance, self._session, self.group, queue)
-                    return _dead_letter(message, redriven=offset in progress)
+                    return dead_letter_of(message, redriven=offset in progress)
         elif any(held.queue == queue for held in await unreadable_queues(self._session, self._topic)):
             report_unreadable(queue)
         return None
@@ -677,7 +678,7 @@ def _recency(letter: DeadLetterMessage) -> tuple[bool, datetime]:
     return not letter.redriven, letter.dead_lettered_at
 
 
-def _dead_letter(message: Received, *, redriven: bool) -> DeadLetterMessage:
+def dead_letter_of(message: Received, *, redriven: bool) -> DeadLetterMessage:
     failed_ms = message.all_properties.get(FIRST_FAILURE, "")[:18]
     return DeadLetterMessage(
         message.id,

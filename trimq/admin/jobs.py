@@ -7,6 +7,7 @@ for failing in (await mq.admin.jobs("shop-bill", "retrying")).jobs:
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,12 +16,15 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from trimq.admin.dead_letters import DeadLetterAdmin
+from trimq.admin.dead_letters import DeadLetterAdmin, DeadLetterMessage, dead_letter_of
 from trimq.admin.job_states import JobQuery, unsupported
 from trimq.admin.session import Session, in_parallel
 from trimq.client.job_status import JobStatus
-from trimq.client.model import from_ms
+from trimq.client.model import Queue, from_ms
+from trimq.client.options import PullOptions
+from trimq.client.pull_consumer import open_pull_consumer
 from trimq.errors import BadRequest, NoRoute
+from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.jobs import PAGE_MAX, UNFINISHED, JobRows, JobState, TaskRow, TaskRows
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.jobs import ListJobsHeader
@@ -47,6 +51,7 @@ class TaskSummary:
 
     topic: str
     group: str
+    """Empty for a topic that is kept until done, and that no group reads yet."""
     scheduled: int
     waiting: int
     running: int
@@ -55,7 +60,7 @@ class TaskSummary:
     oldest: datetime | None
     """Since when its oldest unfinished job has been due."""
     per_second: float
-    """The jobs that it has finished in the last minute."""
+    """The rate at which it has finished jobs in the last minute."""
     workers: Sequence[str]
     """The client ids of its workers."""
     has_all_scheduled: bool = True
@@ -94,20 +99,34 @@ class JobAdmin(DeadLetterAdmin):
         """
         return await self._query(topic, group).cancel(id)
 
-    async def retry_job(self, topic: str, id: str, *, group: str = "") -> bool:
-        """Run a retrying or dead job now. Return False if it is in another state."""
+    async def retry_job(self, topic: str, id: str, *, group: str = "", again: bool = False) -> bool:
+        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other."""
         query = self._query(topic, group)
         status = await query.hasten(id)
-        if status.state is not JobState.DEAD or status.queue is None:
+        is_repeated = again and status.state is JobState.DONE
+        if status.queue is None or not (is_repeated or status.state is JobState.DEAD):
             return status.state is JobState.RETRYING
         async with self.dead_letters(query.group) as letters:
-            letter = await letters.at(status.queue, status.offset)
+            if is_repeated:
+                letter = await self._as_letter(status.queue, status.offset, topic)
+            else:
+                letter = await letters.at(status.queue, status.offset)
             if letter is None or letter.redriven:
                 return False
-            (redriven,) = [each async for each in letters.redrive([letter], mark=True)]
+            (redriven,) = [each async for each in letters.redrive([letter], mark=not is_repeated)]
         if redriven.error is not None:
             raise redriven.error
         return True
+
+    async def _as_letter(self, queue: Queue, offset: int, topic: str) -> DeadLetterMessage | None:
+        """Return a stored job in the form that a redrive sends to one group."""
+        async with open_pull_consumer(self._instance, PullOptions()) as reader:
+            if (await self._instance.routes.route(queue.topic)).owners:
+                queue = Queue(queue.topic, LOGICAL_GROUP, queue.id)
+            messages = (await reader.read(queue, offset, max=1, wait=0)).messages
+        if not messages or messages[0].offset != offset:
+            return None
+        return dataclasses.replace(dead_letter_of(messages[0], redriven=False), topic=topic)
 
     async def jobs(
         self, topic: str, state: JobState | str, *, group: str = "", limit: int = 50, cursor: str = ""

@@ -21,11 +21,13 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
+from trimq.admin.job_states import JobQuery
 from trimq.admin.redriven import redrive_progress
 from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
 from trimq.admin.topics import readers_of, report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
+from trimq.client.job_status import JobState, JobStatus
 from trimq.client.model import Queue, Received, Tag, Timed, to_ms
 from trimq.client.options import PullOptions
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, open_pull_consumer
@@ -36,6 +38,7 @@ from trimq.message.names import LOGICAL_GROUP, dlq_topic
 from trimq.message.properties import DLQ_REASON
 from trimq.message.record import unpack_records
 from trimq.message.trace import TRACE_TOPIC, Step, read_steps
+from trimq.wire.body.jobs import FILTERED
 from trimq.wire.body.running import ConsumeDirectlyResult
 from trimq.wire.body.stats import ConsumerConnection, ConsumeStats, OffsetWrapper, QueryConsumeQueue
 from trimq.wire.body.transactions import TransactionList
@@ -77,7 +80,7 @@ class TrackKind(enum.Enum):
     """The state of a message in one consumer group. The names are mqadmin's."""
 
     CONSUMED = "CONSUMED"
-    """The group's offset is past the message. `Track.detail` notes if it may be waiting for a retry instead."""
+    """It is done. For a broker before 0.5, `Track.detail` notes if it may be waiting for a retry instead."""
     CONSUMED_BUT_FILTERED = "CONSUMED_BUT_FILTERED"
     """The message was skipped because its tag does not match the subscription."""
     PULL = "PULL"
@@ -90,6 +93,10 @@ class TrackKind(enum.Enum):
     """Every member consumes independently and stores its own offset."""
     DEAD_LETTER = "DEAD_LETTER"
     """The message was dead-lettered. `Track.detail` has the reason, and notes a redrive. mqadmin reports CONSUMED."""
+    RETRYING = "RETRYING"
+    """It has failed, and will be delivered again. `Track.detail` has the error. mqadmin reports CONSUMED."""
+    GONE = "GONE"
+    """It was cancelled, skipped or purged, or has expired, as `Track.detail` says. mqadmin reports CONSUMED."""
     UNKNOWN = "UNKNOWN"
 
 
@@ -322,6 +329,22 @@ class MessageAdmin(AdminBase):
 
     async def _track_of(self, group: str, message: Received) -> Track:
         try:
+            query = JobQuery(self._instance, self._routed, message.queue.topic, group)
+            status = await query.status(message.id, body_max=0)
+        except TrimqError as error:
+            if not isinstance(error, BadRequest | Denied):
+                return Track(group, TrackKind.UNKNOWN, error.message)
+            return await self._track_by_offsets(group, message)
+        if status.state is JobState.UNKNOWN:  # as for a message without a unique id
+            return await self._track_by_offsets(group, message)
+        if status.state is JobState.WAITING and not status.attempt:  # its members may keep their own offsets
+            track = await self._progress_of(group, message)
+            return Track(group, TrackKind.NOT_CONSUME_YET) if track.kind is TrackKind.CONSUMED else track
+        return _track(status)
+
+    async def _track_by_offsets(self, group: str, message: Received) -> Track:
+        """For brokers that do not know what has become of a message."""
+        try:
             found = await self._by_key(dlq_topic(group), message.id, unique=True, at_leader=False)
         except TrimqError as error:
             track = await self._progress_of(group, message)
@@ -439,6 +462,24 @@ class MessageAdmin(AdminBase):
             for at, unit in enumerate(index.queueData, max(offset, index.minQueueIndex))
         ]
         return QueueIndex(index.minQueueIndex, index.maxQueueIndex, entries)
+
+
+def _track(status: JobStatus) -> Track:
+    group, error = status.group, "" if status.error is None else str(status.error)
+    match status.state:
+        case JobState.DONE:
+            return Track(group, TrackKind.CONSUMED)
+        case JobState.DEAD:
+            return Track(group, TrackKind.DEAD_LETTER, "" if status.error is None else status.error.reason)
+        case JobState.GONE if status.reason == FILTERED:
+            return Track(group, TrackKind.CONSUMED_BUT_FILTERED)
+        case JobState.GONE:
+            return Track(group, TrackKind.GONE, status.reason)
+        case JobState.RUNNING:
+            return Track(group, TrackKind.NOT_CONSUME_YET, f"attempt {status.attempt} is running")
+        case _ if status.attempt:
+            return Track(group, TrackKind.RETRYING, f"attempt {status.attempt} failed{f': {error}' if error else ''}")
+    return Track(group, TrackKind.NOT_CONSUME_YET, status.state)
 
 
 async def transactions_at(session: Session, address: str) -> TransactionList:

@@ -536,9 +536,11 @@ class Admin:
         """
         return self._portal.call(partial(self._inner.cancel_job, topic, id, group=group), timeout)
 
-    def retry_job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> bool:
-        """Run a retrying or dead job now. Return False if it is in another state."""
-        return self._portal.call(partial(self._inner.retry_job, topic, id, group=group), timeout)
+    def retry_job(
+        self, topic: str, id: str, *, group: str = "", again: bool = False, timeout: float | None = None
+    ) -> bool:
+        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other."""
+        return self._portal.call(partial(self._inner.retry_job, topic, id, group=group, again=again), timeout)
 
     def jobs(
         self,

@@ -21,7 +21,7 @@ __all__ = ["CONTEXT_FLAG", "CommandEntry", "LazyGroup", "OrderedGroup", "main", 
 
 CONTEXT_FLAG = "trimq.context"
 """The key of `--context` in click's `meta`."""
-_SHORT_LIVED = ("admin", "topic", "group", "dlq", "message", "schedule", "savepoint", "broker", "account")
+_SHORT_LIVED = ("admin", "job", "topic", "group", "dlq", "message", "schedule", "savepoint", "broker", "account")
 """Commands that spend most of their time in imports, where garbage collection frees nothing."""
 
 
@@ -136,6 +136,7 @@ main = LazyGroup(
             "run": CommandEntry("trimq.cli.run:command", "Run a Python application's message handlers."),
         },
         "Manage": {
+            "job": CommandEntry("trimq.cli.nouns.job:command", "Jobs: states, tracebacks, retry, cancel."),
             "topic": CommandEntry("trimq.cli.nouns.topic:command", "Topics: list, create, retention, purge, delete."),
             "group": CommandEntry("trimq.cli.nouns.group:command", "Consumer groups: lag, members, reset, skip."),
             "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: inspect and redrive failed messages."),

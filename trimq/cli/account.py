@@ -34,7 +34,7 @@ from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import call, confirm_on_cluster
-from trimq.cli.output import (
+from trimq.cli.output import confirm, (
     echo,
     fail,
     is_interactive,
@@ -138,6 +138,7 @@ async def create(
     if named["app"] is None and named["read"] and not named["use"]:
         named["use"] = default_groups(name)
     rights = _rights(**named)
+    await _check_app_rights(library, name, named["app"])
     may_be_first = admin and not library.session.logged_in
     if may_be_first:  # without its secret nobody could log in, so that is printed whenever it may have been stored
         secret = secret or new_secret()
@@ -189,6 +190,28 @@ def _rights(app: str | None, **named: Any) -> Rights:  # Any: the arguments of `
     return list(dict.fromkeys([*declared, *rights_of(**named)]))
 
 
+async def _check_app_rights(admin: Admin, name: str, app: str | None) -> None:
+    """Warn of what `--app` grants that its user may not expect. On a terminal, ask before it grants every topic."""
+    if app is None:
+        return
+    needed = load_app(app)._needed_rights()
+    if "*" in needed["read"]:
+        echo(f"warning: a handler's pattern is *, so {name} will be able to read every topic", err=True)
+        if is_interactive():
+            confirm("Grant that?")
+    groups = {f"Group:{group}" for group in needed["use"]}
+    for other in await admin.accounts():
+        shared = sorted(
+            {rule.resource.partition(":")[2] for rule in other.rules if rule.allow and rule.resource in groups}
+        )
+        if shared and other.name != name:
+            echo(
+                f"warning: account {other.name} also uses {', '.join(shared)}, so they will run each other's jobs."
+                ' If it is another application, give each its own App(name="...")',
+                err=True,
+            )
+
+
 def _named_rights(**named: Any) -> Rights:
     return _rights(**named) or fail(
         "specify at least one of --send, --read, --create, --use, --configure, --look or --app"
@@ -211,6 +234,7 @@ def _report(as_json: bool, document: object, *lines: str) -> None:
 async def grant(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
     """Grant rights to an account."""
     rights = _named_rights(**named)
+    await _check_app_rights(admin, name, named["app"])
     await _everywhere(admin.grant(name, rights))
     granted = [rights_text([right]) for right in rights]
     _report(as_json, {"account": name, "granted": granted}, f"granted to {name}: {', '.join(granted)}")

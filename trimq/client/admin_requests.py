@@ -128,6 +128,9 @@ class AdminRequests:
     def _consume(self, addr: str, command: Command) -> Command | None:
         group = command.ext.get("consumerGroup", "")
         consumers = self.of(group)
+        if not consumers and any(name == group for name, _ in self._reports):
+            text = f"consumer group {group} pops its messages: run one with trimq job retry --again"
+            return _respond(command, ResponseCode.SYSTEM_ERROR, text)
         if not consumers:
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {group}")
         queue = Queue(command.ext.get("topic", ""), command.ext.get("brokerName", ""), 0)

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from broker.consuming.delayed import DelayedMessages
     from broker.consuming.filter_counts import ScanBudget
     from broker.consuming.jobs.finding import Finder
+    from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.metadata.state import GroupState
     from broker.server.statistics import Statistics
     from broker.topics.resolver import Queues
@@ -35,6 +36,7 @@ class JobCounts:
         state: GroupState,
         queues: Queues,
         cursors: Cursors,
+        subscriptions: SubscriptionRegistry,
         backlog: Backlog,
         members: GroupMembers,
         statistics: Statistics,
@@ -44,6 +46,7 @@ class JobCounts:
         self._state = state
         self._queues = queues
         self._cursors = cursors
+        self._subscriptions = subscriptions
         self._backlog = backlog
         self._members = members
         self._statistics = statistics
@@ -52,9 +55,10 @@ class JobCounts:
 
     async def rows(self, is_wanted: Callable[[Reader], bool]) -> tuple[list[TaskRow], bool]:
         """Return the counts, and whether they include all timers."""
+        if not (readers := [reader for reader in await self._readers() if is_wanted(reader)]):
+            return [], True
         has_all_timers = await self._timers.refresh()
         budget = await self._backlog.begin()
-        readers = [reader for reader in await self._readers() if is_wanted(reader)]
         return [await self._row(reader, budget) async for reader in Sliced(readers, 8)], has_all_timers
 
     async def _readers(self) -> list[Reader]:
@@ -62,6 +66,8 @@ class JobCounts:
         for topic in state.topics.kept.values():
             if group := topic.attributes.get(KEEP_FOR_GROUP):
                 pairs.add((topic.name, group))
+            elif not self._subscriptions.subscribers(topic):
+                pairs.add((topic.name, ""))
         async for info in Sliced(state.groups.all()):
             for name in state.tables.subscriptions.topics(info.gid):
                 if self._cursors.mode_of(info.gid, name) != "pull" and state.topics.get(name.encode()) is not None:

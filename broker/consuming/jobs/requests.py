@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from broker.consuming.cursor import Cursors
     from broker.consuming.jobs.notes import Notes
     from broker.consuming.jobs.workers import Workers
+    from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.peers import Peers
     from broker.replication.replicator import RaftReplicator
@@ -77,6 +78,7 @@ class JobRequests(Component):
         peers: Peers,
         queues: Queues,
         cursors: Cursors,
+        subscriptions: SubscriptionRegistry,
         backlog: Backlog,
         members: GroupMembers,
         statistics: Statistics,
@@ -107,7 +109,7 @@ class JobRequests(Component):
         timers = DelayedMessages(state, store, lambda topic: not is_retry(topic))
         self._finder = finder = Finder(state, store, queues, notes, applied)
         self._lister = Lister(state, store, queues, notes, finder, timers, applied)
-        self.counts = JobCounts(state, queues, cursors, backlog, members, statistics, finder, timers)
+        self.counts = JobCounts(state, queues, cursors, subscriptions, backlog, members, statistics, finder, timers)
         self.changes = JobChanges(
             admission, queues, cursors, members, notes, finder, lambda: judge(admission.view.tables, cursors.at)
         )

@@ -1,0 +1,299 @@
+"""`trimq job`: see what has become of jobs, and retry or cancel them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime
+from shlex import quote
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, visible
+from trimq.cli.output import body_fields, echo, fail, print_fields, print_json, print_table, yes_option
+from trimq.errors import NoRoute
+from trimq.plural import plural
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.jobs import TaskSummary
+    from trimq.client.job_status import JobStatus
+
+__all__ = ["command"]
+
+OPEN_STATES = ("running", "retrying", "dead", "waiting", "scheduled")
+STATES = (*OPEN_STATES, "done", "gone")
+
+_group: Callable[[Any], Any] = click.option(
+    "-g", "--group", default="", help="The consumer group, if several pop the task's topic."
+)
+
+
+@click.group("job", cls=OrderedGroup)
+def command() -> None:
+    """Jobs: the messages of a task, or of any consumer group that pops a topic.
+
+    TASK is the task's topic, and JOB is an id or an idempotency key.
+
+    \b
+    Example:
+      trimq job list                       # each task with its counts
+      trimq job list shop-bill -s dead     # its dead jobs
+      trimq job show shop-bill order-42    # one job, with its traceback
+      trimq job retry shop-bill order-42   # run it now
+    """
+
+
+@command.command("list")
+@click.argument("task", required=False)
+@click.option("-s", "--state", type=click.Choice(STATES), help="Only this state.  [default: all but done and gone]")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Show at most N of each state.  [default: 20]")
+@_group
+@common_options
+def list_jobs(task: str | None, state: str | None, limit: int | None, group: str, namesrv: str, as_json: bool) -> None:
+    """List the tasks with their counts, or the jobs of TASK."""
+    if task is None:
+        if state or limit or group:
+            raise click.UsageError("--state, --limit and --group require a TASK")
+        _list_tasks(namesrv, as_json)
+        return
+    most = limit or 20
+
+    async def read(admin: Admin) -> list[list[JobStatus]]:
+        name = (await admin.task(task, group=group)).group
+        return [await _listed(admin, task, name, each, most + 1) for each in ([state] if state else OPEN_STATES)]
+
+    by_state = call(namesrv, read)
+    jobs = [job for listed in by_state for job in listed[:most]]
+    if as_json:
+        print_json([_fields(job) for job in jobs])
+    elif jobs:
+        rows = [[job.id, job.state, job.attempt, " ".join(job.keys), _when(job), _summary(job)] for job in jobs]
+        print_table(["id", "state", "attempt", "key", "when", "error or arguments"], rows, clip=True)
+    else:
+        echo(f"{task} has no {state or 'unfinished or dead'} jobs", err=True)
+    for listed in (listed for listed in by_state if len(listed) > most):
+        echo(f"showing only {most} {listed[0].state} jobs: increase --limit for more", err=True)
+
+
+def _list_tasks(namesrv: str, as_json: bool) -> None:
+    async def read(admin: Admin) -> list[TaskSummary]:
+        tasks = await admin.tasks()
+        return tasks or await visible(admin, tasks, "tasks")
+
+    tasks = call(namesrv, read)
+    if as_json:
+        print_json([asdict(each) | {"oldest": _iso(each.oldest)} for each in tasks])
+    elif tasks:
+        rows = [
+            [
+                each.topic if each.group in ("", each.topic) else f"{each.topic} -g {each.group}",
+                *(each.scheduled, each.waiting, each.running, each.retrying, each.dead),
+                *(f"{each.per_second:.1f}", _ago(each.oldest).removesuffix(" ago"), len(each.workers)),
+            ]
+            for each in tasks
+        ]
+        print_table(["task", "scheduled", "waiting", "running", "retrying", "dead", "per s", "oldest", "workers"], rows)
+    else:
+        echo("there are no tasks", err=True)
+    if not all(each.has_all_scheduled for each in tasks):
+        echo("more jobs may be scheduled: the brokers are still counting", err=True)
+
+
+async def _listed(admin: Admin, task: str, group: str, state: str, most: int | None) -> list[JobStatus]:
+    found, cursor = list["JobStatus"](), ""
+    while most is None or len(found) < most:
+        page = await admin.jobs(task, state, group=group, limit=min(most or 200, 200), cursor=cursor)
+        found += page.jobs
+        if not (cursor := page.cursor):
+            break
+    return found
+
+
+@command.command()
+@click.argument("task")
+@click.argument("job")
+@_group
+@common_options
+def show(task: str, job: str, group: str, namesrv: str, as_json: bool) -> None:
+    """Show a job with its arguments, attempts and last traceback."""
+
+    async def read(admin: Admin) -> Sequence[JobStatus]:
+        return await _named(admin, task, await _group_of(admin, task, group), job)
+
+    newest, *older = call(namesrv, read)
+    if as_json:
+        print_json(_fields(newest))
+    else:
+        _print_job(newest)
+    if older:
+        echo(f"older jobs with this key: {', '.join(each.id for each in older)}", err=True)
+
+
+def _print_job(job: JobStatus) -> None:
+    print_fields(
+        {
+            "id": job.id,
+            "key": " ".join(job.keys),
+            "state": f"{job.state}: {job.reason}" if job.reason else job.state,
+            "attempt": job.attempt or None,
+            "sent": _moment(job.sent_at),
+            "since": _moment(job.since),
+            "next attempt": _moment(job.due),
+            "worker": job.worker,
+            "arguments": None if job.body is None else job.body.decode(errors="backslashreplace"),
+        }
+    )
+    if job.error is not None:
+        echo()
+        rows = [[each.attempt, _ago(each.at), each.worker, str(each)] for each in job.failures]
+        print_table(["attempt", "failed", "worker", "error"], rows, clip=True)
+        if job.error.traceback:
+            echo("", *job.error.traceback.rstrip("\n").split("\n"))
+
+
+@command.command()
+@click.argument("task")
+@click.argument("jobs", nargs=-1, metavar="[JOB]...")
+@click.option("--all", "state", type=click.Choice(["retrying", "dead"]), help="All jobs in this state.")
+@click.option("--again", is_flag=True, help="Also run a job that is done, a second time.")
+@_group
+@yes_option
+@common_options
+def retry(task: str, jobs: tuple[str, ...], again: bool, **options: Any) -> None:  # Any: those of `_change`
+    """Run retrying or dead jobs now. A dead job starts again with its first attempt."""
+    _change(
+        "retry",
+        "retried",
+        lambda admin, id, group: admin.retry_job(task, id, group=group, again=again),
+        task,
+        jobs,
+        **options,
+    )
+
+
+@command.command()
+@click.argument("task")
+@click.argument("jobs", nargs=-1, metavar="[JOB]...")
+@click.option(
+    "--all", "state", type=click.Choice(["scheduled", "waiting", "retrying", "dead"]), help="All jobs in this state."
+)
+@_group
+@yes_option
+@common_options
+def cancel(task: str, jobs: tuple[str, ...], **options: Any) -> None:  # Any: those of `_change`
+    """Remove jobs that are not running, also dead ones."""
+    _change(
+        "cancel", "cancelled", lambda admin, id, group: admin.cancel_job(task, id, group=group), task, jobs, **options
+    )
+
+
+def _change(
+    verb: str,
+    done: str,
+    change: Callable[[Admin, str, str], Awaitable[bool]],
+    task: str,
+    jobs: Sequence[str],
+    *,
+    state: str | None,
+    group: str,
+    yes: bool,
+    namesrv: str,
+    as_json: bool,
+) -> None:
+    if bool(jobs) == bool(state):
+        raise click.UsageError("name some jobs, or pass --all STATE")
+
+    async def select(admin: Admin) -> tuple[str, list[str]]:
+        name = await _group_of(admin, task, group)
+        if state is not None:
+            listed = await _listed(admin, task, name, state, None)
+            return name, [job.id for job in (reversed(listed) if state == "dead" else listed)]
+        return name, [_only(await _named(admin, task, name, job), job).id for job in jobs]
+
+    async def apply(admin: Admin) -> None:
+        for id in dict.fromkeys(ids):
+            is_done = await change(admin, id, name)
+            found = None if is_done else await admin.job(task, id, group=name)
+            results.append({"id": id, done: is_done, **({} if found is None else {"state": found.state})})
+            if not as_json:
+                echo(f"{id}: {done}" if found is None else f"{id}: not {done}, it is {found.state}")
+
+    name, ids = call(namesrv, select)
+    results: list[dict[str, object]] = []
+    if state is not None and ids and not yes:
+        confirm_on_cluster(f"{verb.capitalize()} {plural(len(ids), f'{state} job')} of {task}")
+    try:
+        call(namesrv, apply)
+    finally:  # those before an error have been changed
+        if as_json:
+            print_json(results)
+    if not ids and not as_json:
+        echo(f"{task} has no {state} jobs", err=True)
+    if missed := sum(not result[done] for result in results):
+        fail(f"could not {verb} {missed} of {plural(len(results), 'job')}")
+
+
+async def _group_of(admin: Admin, task: str, given: str) -> str:
+    """An account that only sends a task's jobs sees no tasks, and may still ask for a job."""
+    try:
+        return given or (await admin.task(task)).group
+    except NoRoute:
+        return ""
+
+
+async def _named(admin: Admin, task: str, group: str, job: str) -> Sequence[JobStatus]:
+    found = await admin.find_jobs(task, job, group=group)
+    if not found:
+        advice = "it may be unsent or past retention; for the names of tasks, see trimq job list"
+        raise NoRoute(f"{task} has no job with the id or key {quote(job)}", advice=advice)
+    return [each for each in found if each.id == job] or found
+
+
+def _only(found: Sequence[JobStatus], key: str) -> JobStatus:
+    """Of the jobs with one key, only one that can still be changed is meant."""
+    candidates = [each for each in found if each.state in OPEN_STATES] or found[:1]
+    if len(candidates) > 1:
+        raise NoRoute(
+            f"several jobs have the key {quote(key)}", advice=f"name one of {', '.join(e.id for e in candidates)}"
+        )
+    return candidates[0]
+
+
+def _fields(job: JobStatus) -> dict[str, object]:
+    plain = {name: getattr(job, name) for name in ("id", "topic", "group", "state", "reason", "attempt", "worker")}
+    times = {name: _iso(getattr(job, name)) for name in ("sent_at", "since", "due")}
+    failures = [asdict(each) | {"at": _iso(each.at)} for each in job.failures]
+    body = {"body": None} if job.body is None else body_fields(job.body)
+    return {**plain, "keys": list(job.keys), **times, **body, "failures": failures}
+
+
+def _summary(job: JobStatus) -> str:
+    if job.reason or (job.error is not None and job.state != "done"):
+        return job.reason or str(job.error)
+    return body_preview(job.body or b"")
+
+
+def _when(job: JobStatus) -> str:
+    return _relative(job.due or job.since or job.sent_at)
+
+
+def _iso(at: datetime | None) -> str | None:
+    return None if at is None else at.isoformat()
+
+
+def _ago(at: datetime | None) -> str:
+    return "" if at is None else ago(round(at.timestamp() * 1000))
+
+
+def _relative(at: datetime | None) -> str:
+    now = datetime.now(UTC)
+    if at is None or at <= now:
+        return _ago(at)
+    return "in " + _ago(now - min(at - now, now - datetime(1971, 1, 1, tzinfo=UTC))).removesuffix(" ago")
+
+
+def _moment(at: datetime | None) -> str:
+    return "" if at is None else f"{at:%Y-%m-%d %H:%M:%S} UTC ({_relative(at)})"
