@@ -34,7 +34,19 @@ from trimq.testing import status
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
 
-PAGES = ("cluster", "nodes", "topics", "groups", "messages", "waiting", "dead", "health", "accounts", "settings")
+PAGES = (
+    "cluster",
+    "jobs",
+    "nodes",
+    "topics",
+    "groups",
+    "messages",
+    "waiting",
+    "dead",
+    "health",
+    "accounts",
+    "settings",
+)
 TRIMQ = (sys.executable, "-m", "trimq.cli")
 ENTER, ESCAPE = "\ue007", "\ue00c"
 

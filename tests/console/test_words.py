@@ -16,7 +16,7 @@ import pytest
 import trimq.console
 from broker.consuming.consumer_groups import GroupMembers
 from tests.console import settings
-from trimq.admin import consumer_checks, doctor, findings, group_checks, machine_checks
+from trimq.admin import consumer_checks, doctor, findings, group_checks, machine_checks, task_checks
 from trimq.cli import main
 
 STATIC = Path(trimq.console.__file__).parent / "static"
@@ -66,7 +66,9 @@ def test_each_sentence_of_the_doctor_is_there_in_chinese() -> None:
     chinese = json.loads((STATIC / "findings.zh.json").read_text(encoding="utf-8"))
     assert {english for english, other in chinese.items() if names(english) != names(other)} == set()
     known = "|".join(".*".join(map(re.escape, re.split(r"\{\w+\}", english))) for english in chinese)
-    source = "".join(map(inspect.getsource, (consumer_checks, doctor, findings, group_checks, machine_checks)))
+    source = "".join(
+        map(inspect.getsource, (consumer_checks, doctor, findings, group_checks, machine_checks, task_checks))
+    )
     rules = [each for each in ast.parse(source).body if "Finding(" in ast.unparse(each)]
     rules.append(ast.parse(textwrap.dedent(inspect.getsource(GroupMembers.warnings))))  # the doctor quotes these
     declared = [text for rule in rules for text in sentences(rule) if len(text.split()) > 3]

@@ -8,7 +8,7 @@ for failing in (await mq.admin.jobs("shop-bill", "retrying")).jobs:
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from trimq.admin.dead_letters import DeadLetterAdmin, DeadLetterMessage, dead_letter_of
 from trimq.admin.job_states import JobQuery, unsupported
-from trimq.admin.session import Session, in_parallel
+from trimq.admin.session import Session
 from trimq.client.job_status import JobStatus
 from trimq.client.model import Queue, from_ms
 from trimq.client.options import PullOptions
@@ -161,7 +161,7 @@ class JobAdmin(DeadLetterAdmin):
 
     async def tasks(self, topic: str = "") -> list[TaskSummary]:
         """Return the counts of all tasks that the account may see, or of those with one topic."""
-        return await tasks_at(self.session, (await self.session.leaders(topic=topic)).values(), topic)
+        return await tasks_at(self.session, await self.session.leaders(topic=topic), topic)
 
     async def task(self, topic: str, *, group: str = "") -> TaskSummary:
         """Return the counts of one task. Without `group`, that is the topic's only one, or the one with its name."""
@@ -174,7 +174,7 @@ class JobAdmin(DeadLetterAdmin):
         raise NoRoute(f"no task has topic {topic}{f' and group {group}' if group else ''}", advice="see trimq job list")
 
 
-async def tasks_at(session: Session, leaders: Iterable[str], topic: str = "") -> list[TaskSummary]:
+async def tasks_at(session: Session, leaders: Mapping[str, str], topic: str = "") -> list[TaskSummary]:
     """Sum up the counts of these replica groups."""
 
     async def ask(leader: str) -> TaskRows:
@@ -184,7 +184,7 @@ async def tasks_at(session: Session, leaders: Iterable[str], topic: str = "") ->
             raise unsupported(leader)
         return TaskRows.from_json(response.body)
 
-    answers = await in_parallel(list(leaders), ask)
+    answers = (await session.read_each(ask, leaders)).values()
     by_task: dict[tuple[str, str], list[TaskRow]] = {}
     for row in (row for answer in answers for row in answer.rows):
         by_task.setdefault((row.topic, row.group), []).append(row)

@@ -19,7 +19,7 @@ __all__ = ["of_task", "read_tasks"]
 async def read_tasks(session: Session, leaders: Mapping[str, str]) -> Sequence[TaskSummary]:
     """Return no tasks if a broker cannot count jobs. The rules for consumer groups then apply alone."""
     try:
-        return await tasks_at(session, leaders.values())
+        return await tasks_at(session, leaders)
     except BadRequest as error:
         if error.reason != Reason.LEVEL_TOO_LOW:
             raise

@@ -34,7 +34,8 @@ from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import call, confirm_on_cluster
-from trimq.cli.output import confirm, (
+from trimq.cli.output import (
+    confirm,
     echo,
     fail,
     is_interactive,

@@ -20,6 +20,7 @@ from trimq.console.dead_letters import DeadLetterPages
 from trimq.console.drills import Drills
 from trimq.console.feeds import Feed, Feeds, Notifier
 from trimq.console.groups import GroupPages
+from trimq.console.jobs import JobPages
 from trimq.console.messages import MessagePages
 from trimq.console.sampler import Sampler
 from trimq.console.scheduled import ScheduledPages
@@ -42,7 +43,8 @@ class Dashboard:
         self._drills = drills
         self._changed = Notifier()
         topics, groups = TopicPages(admin, traffic), GroupPages(client, traffic)
-        messages, dead = MessagePages(client, traffic), DeadLetterPages(admin, traffic)
+        jobs = JobPages(admin)
+        messages, dead = MessagePages(client, traffic, jobs), DeadLetterPages(admin, traffic)
         scheduled, brokers, accounts = ScheduledPages(admin), BrokerPages(admin), AccountPages(admin)
         self.kinds = {
             "cluster": Feed(self._cluster, 0.5, sampler.news),
@@ -58,6 +60,9 @@ class Dashboard:
             "messages": self._page(messages.messages, 2.0),
             "message": self._page(messages.message, 5.0),
             "search": self._page(messages.search, 10.0, filtered=True),
+            "tasks": self._page(jobs.tasks, 3.0, filtered=True),
+            "jobs": self._page(jobs.jobs, 3.0),
+            "job": self._page(jobs.job, 2.0),
             "waiting": self._page(scheduled.waiting, 3.0, filtered=True),
             "dead": self._page(dead.dead, 5.0, filtered=True),
             "settings": self._page(brokers.settings, 30.0),
@@ -69,6 +74,7 @@ class Dashboard:
             *(topics.create_topic, topics.update_topic, topics.set_retention, topics.delete_topic),
             *(groups.create_group, groups.enable, groups.reset, groups.clone, groups.delete_group),
             *(messages.send, messages.consume, dead.redrive, brokers.set_config, brokers.transfer),
+            *(jobs.retry_jobs, jobs.cancel_jobs),
             *(scheduled.cancel_timer, scheduled.create_schedule, scheduled.delete_schedule),
             *(accounts.add_account, accounts.grant, accounts.revoke, accounts.enable_account),
             *(accounts.rotate, accounts.finish_rotation, accounts.remove_account),

@@ -14,6 +14,7 @@ from trimq.client.client import Client
 from trimq.client.model import Message, Queue, Received
 from trimq.console.arguments import LOGICAL_LABEL, Arguments, Row, integer, matching, needed, queue_of, queue_text, time
 from trimq.console.bodies import IN_LIST, IN_PAGE, shown_body
+from trimq.console.jobs import JobPages
 from trimq.console.traffic import Traffic
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, check_topic, is_derived
@@ -31,7 +32,8 @@ _ID = re.compile("[0-9A-Fa-f]{32,40}")
 
 
 class MessagePages:
-    def __init__(self, client: Client, traffic: Traffic) -> None:
+    def __init__(self, client: Client, traffic: Traffic, jobs: JobPages) -> None:
+        self._jobs = jobs
         self._client = client
         self._admin = client.admin
         self._traffic = traffic
@@ -126,7 +128,7 @@ class MessagePages:
         return found
 
     async def search(self, arguments: Arguments) -> Row:
-        """Return the topics and consumer groups whose names contain `q`, and the message whose id is `q`."""
+        """Return the topics and consumer groups whose names contain `q`, and the message or jobs that it names."""
         word, matches = needed(arguments, "q").strip(), matching(arguments)
         topics = [each for each in await self._admin.list_topics(system=True) if not is_derived(each.name)]
         message = None
@@ -137,6 +139,7 @@ class MessagePages:
             "topics": [it.name for it in sorted(topics, key=lambda it: it.kind) if matches(it.name)][:NAMES_MAX],
             "groups": [it.name for it in await self._admin.list_groups() if matches(it.name)][:NAMES_MAX],
             "message": message,
+            "jobs": await self._jobs.find(word),
         }
 
     async def send(self, arguments: Arguments) -> Row:
@@ -158,12 +161,21 @@ class MessagePages:
     async def consume(self, arguments: Arguments) -> Row:
         """Make one member of a consumer group (`client`, or any) process a message again immediately."""
         message, group = await self._find(arguments), needed(arguments, "group")
+        if await self._pops(group, message.queue.topic):
+            if not await self._admin.retry_job(message.queue.topic, message.id, group=group, again=True):
+                raise BadRequest("only a job that is retrying, dead or done can be run again", advice="")
+            return {"by": ""}
         if not (client := arguments.get("client")):
             if not (members := (await self._admin.group_members(group)).members):
                 raise BadRequest(f"no consumer of {group} is connected", advice="")
             client = members[0].client_id
         done = await self._admin.consume_directly(group, client, message)
         return {"by": client, "outcome": done.consumeResult, "remark": done.remark or "", "took": done.spentTimeMills}
+
+    async def _pops(self, group: str, topic: str) -> bool:
+        with suppress(BadRequest):  # older brokers know no jobs
+            return any(task.group == group for task in await self._admin.tasks(topic))
+        return False
 
 
 def _row(message: Received) -> Row:

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, visible
+from trimq.cli.admin.common import with_admin
+from trimq.cli.nouns.common import ago, body_preview, common_options, confirm_on_cluster, visible
 from trimq.cli.output import body_fields, echo, fail, print_fields, print_json, print_table, yes_option
 from trimq.errors import NoRoute
 from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
-    from trimq.admin.jobs import TaskSummary
     from trimq.client.job_status import JobStatus
 
 __all__ = ["command"]
@@ -52,20 +53,18 @@ def command() -> None:
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Show at most N of each state.  [default: 20]")
 @_group
 @common_options
-def list_jobs(task: str | None, state: str | None, limit: int | None, group: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def list_jobs(
+    admin: Admin, task: str | None, state: str | None, limit: int | None, group: str, as_json: bool
+) -> None:
     """List the tasks with their counts, or the jobs of TASK."""
     if task is None:
         if state or limit or group:
-            raise click.UsageError("--state, --limit and --group require a TASK")
-        _list_tasks(namesrv, as_json)
+            fail("--state, --limit and --group require a TASK", 2)
+        await _list_tasks(admin, as_json)
         return
-    most = limit or 20
-
-    async def read(admin: Admin) -> list[list[JobStatus]]:
-        name = (await admin.task(task, group=group)).group
-        return [await _listed(admin, task, name, each, most + 1) for each in ([state] if state else OPEN_STATES)]
-
-    by_state = call(namesrv, read)
+    most, group = limit or 20, (await admin.task(task, group=group)).group
+    by_state = [await _listed(admin, task, group, each, most + 1) for each in ([state] if state else OPEN_STATES)]
     jobs = [job for listed in by_state for job in listed[:most]]
     if as_json:
         print_json([_fields(job) for job in jobs])
@@ -78,12 +77,8 @@ def list_jobs(task: str | None, state: str | None, limit: int | None, group: str
         echo(f"showing only {most} {listed[0].state} jobs: increase --limit for more", err=True)
 
 
-def _list_tasks(namesrv: str, as_json: bool) -> None:
-    async def read(admin: Admin) -> list[TaskSummary]:
-        tasks = await admin.tasks()
-        return tasks or await visible(admin, tasks, "tasks")
-
-    tasks = call(namesrv, read)
+async def _list_tasks(admin: Admin, as_json: bool) -> None:
+    tasks = await visible(admin, await admin.tasks(), "tasks")
     if as_json:
         print_json([asdict(each) | {"oldest": _iso(each.oldest)} for each in tasks])
     elif tasks:
@@ -117,13 +112,10 @@ async def _listed(admin: Admin, task: str, group: str, state: str, most: int | N
 @click.argument("job")
 @_group
 @common_options
-def show(task: str, job: str, group: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def show(admin: Admin, task: str, job: str, group: str, as_json: bool) -> None:
     """Show a job with its arguments, attempts and last traceback."""
-
-    async def read(admin: Admin) -> Sequence[JobStatus]:
-        return await _named(admin, task, await _group_of(admin, task, group), job)
-
-    newest, *older = call(namesrv, read)
+    newest, *older = await _named(admin, task, await _group_of(admin, task, group), job)
     if as_json:
         print_json(_fields(newest))
     else:
@@ -162,16 +154,12 @@ def _print_job(job: JobStatus) -> None:
 @_group
 @yes_option
 @common_options
-def retry(task: str, jobs: tuple[str, ...], again: bool, **options: Any) -> None:  # Any: those of `_change`
+@with_admin
+async def retry(admin: Admin, task: str, group: str, again: bool, **options: Any) -> None:  # Any: those of `_change`
     """Run retrying or dead jobs now. A dead job starts again with its first attempt."""
-    _change(
-        "retry",
-        "retried",
-        lambda admin, id, group: admin.retry_job(task, id, group=group, again=again),
-        task,
-        jobs,
-        **options,
-    )
+    group = await _group_of(admin, task, group)
+    change = partial(admin.retry_job, task, group=group, again=again)
+    await _change(admin, task, group, change, "retry", "retried", **options)
 
 
 @command.command()
@@ -183,50 +171,47 @@ def retry(task: str, jobs: tuple[str, ...], again: bool, **options: Any) -> None
 @_group
 @yes_option
 @common_options
-def cancel(task: str, jobs: tuple[str, ...], **options: Any) -> None:  # Any: those of `_change`
+@with_admin
+async def cancel(admin: Admin, task: str, group: str, **options: Any) -> None:  # Any: those of `_change`
     """Remove jobs that are not running, also dead ones."""
-    _change(
-        "cancel", "cancelled", lambda admin, id, group: admin.cancel_job(task, id, group=group), task, jobs, **options
-    )
+    group = await _group_of(admin, task, group)
+    await _change(admin, task, group, partial(admin.cancel_job, task, group=group), "cancel", "cancelled", **options)
 
 
-def _change(
+async def _change(
+    admin: Admin,
+    task: str,
+    group: str,
+    change: Callable[[str], Awaitable[bool]],
     verb: str,
     done: str,
-    change: Callable[[Admin, str, str], Awaitable[bool]],
-    task: str,
-    jobs: Sequence[str],
     *,
+    jobs: Sequence[str],
     state: str | None,
-    group: str,
     yes: bool,
-    namesrv: str,
     as_json: bool,
 ) -> None:
     if bool(jobs) == bool(state):
-        raise click.UsageError("name some jobs, or pass --all STATE")
-
-    async def select(admin: Admin) -> tuple[str, list[str]]:
-        name = await _group_of(admin, task, group)
-        if state is not None:
-            listed = await _listed(admin, task, name, state, None)
-            return name, [job.id for job in (reversed(listed) if state == "dead" else listed)]
-        return name, [_only(await _named(admin, task, name, job), job).id for job in jobs]
-
-    async def apply(admin: Admin) -> None:
-        for id in dict.fromkeys(ids):
-            is_done = await change(admin, id, name)
-            found = None if is_done else await admin.job(task, id, group=name)
-            results.append({"id": id, done: is_done, **({} if found is None else {"state": found.state})})
-            if not as_json:
-                echo(f"{id}: {done}" if found is None else f"{id}: not {done}, it is {found.state}")
-
-    name, ids = call(namesrv, select)
+        fail("name some jobs, or pass --all STATE", 2)
+    if state is None:
+        ids = [_only(await _named(admin, task, group, job), job).id for job in jobs]
+    else:
+        listed = await _listed(admin, task, group, state, None)
+        ids = [job.id for job in (reversed(listed) if state == "dead" else listed)]
+        if ids and not yes:
+            confirm_on_cluster(f"{verb.capitalize()} {plural(len(ids), f'{state} job')} of {task}")
     results: list[dict[str, object]] = []
-    if state is not None and ids and not yes:
-        confirm_on_cluster(f"{verb.capitalize()} {plural(len(ids), f'{state} job')} of {task}")
     try:
-        call(namesrv, apply)
+        for id in dict.fromkeys(ids):
+            if await change(id):
+                results.append({"id": id, done: True})
+                line = f"{id}: {done}"
+            else:
+                found = (await admin.job(task, id, group=group)).state
+                results.append({"id": id, done: False, "state": found})
+                line = f"{id}: not {done}, it is {found}"
+            if not as_json:
+                echo(line)
     finally:  # those before an error have been changed
         if as_json:
             print_json(results)

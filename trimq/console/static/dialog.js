@@ -7,7 +7,7 @@ import { t } from './words.js';
 
 export const dialogs = { now: null };
 
-// Show {title, body(now), button, run(form, now)} until `run` succeeds. Optional: danger, opened(now), input(form, now),
+// Show {title, body(now), button, run(form, now)} until `run` succeeds. Optional: danger, dismiss, opened(now), input(form, now),
 // blocked(now), and command(now) for the equivalent command line.
 export function openDialog(what) {
   dialogs.now = { state: {}, busy: false, error: '', ...what };
@@ -46,7 +46,7 @@ export function dialog() {
       h('div.command', {}, command ? [h('small', {}, t('In a terminal')), command] : null),
       now.error ? h('p.note.bad', { role: 'alert' }, now.error) : null,
       h('footer', { key: 'buttons' },
-        button(now.run ? t('Cancel') : t('Close'), close),
+        button(now.dismiss ?? (now.run ? t('Cancel') : t('Close')), close),
         now.run ? h('button', { type: 'submit', class: now.danger ? 'danger' : 'main', disabled: now.busy || Boolean(now.blocked?.(now)) }, now.busy ? t('Working…') : now.button) : null)));
 }
 

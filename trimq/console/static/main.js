@@ -9,6 +9,7 @@ import { resetTables } from './table.js';
 import { language, number, other, otherName, rate, span, setLanguage, t } from './words.js';
 import cluster from './cluster.js';
 import nodes from './nodes.js';
+import jobs from './jobs.js';
 import topics from './topics.js';
 import groups from './groups.js';
 import messages from './messages.js';
@@ -19,10 +20,11 @@ import settings from './settings.js';
 import accounts from './accounts.js';
 import search from './search.js';
 
-const PAGES = { cluster, nodes, topics, groups, messages, waiting, dead, health, accounts, settings };
+const PAGES = { cluster, jobs, nodes, topics, groups, messages, waiting, dead, health, accounts, settings };
 const HIDDEN = { search };
 const ICONS = {
   cluster: 'M6 1.5h4v4H6zM1.5 10.5h4v4h-4zM10.5 10.5h4v4h-4zM6.5 5.5l-3 5M9.5 5.5l3 5M5.5 12.5h5',
+  jobs: 'M2 4l1.5 1.5L6 3M8.5 4.5H14M2 11l1.5 1.5L6 10M8.5 11.5H14',
   nodes: 'M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h.5M4.5 11.5h.5',
   topics: 'M2 3.5h12M2 8h8M2 12.5h12M13 8h1',
   groups: 'M1.5 8h13M5 8l4-5h5.5M5 8l4 5h5.5',
@@ -137,7 +139,7 @@ function top() {
     h('div.state', { role: 'status' }, state()),
     rates(),
     h('form.search', { role: 'search', 'aria-label': t('Search'), onsubmit: (event) => { event.preventDefault(); const text = new FormData(event.currentTarget).get('text').trim(); if (text) go('search', '', { q: text }); } },
-      h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a topic, consumer group or message ID'), placeholder: t('Search  /') })),
+      h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a job, topic, consumer group or message ID'), placeholder: t('Search  /') })),
     h('div.switches', {},
       h('button', { type: 'button', onclick: () => setLanguage(other), lang: other }, otherName),
       h('button.theme', { type: 'button', onclick: nextTheme, title: label, 'aria-label': label }, { '': '◐', light: '○', dark: '●' }[theme()]),

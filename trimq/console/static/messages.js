@@ -84,6 +84,8 @@ const TRACKS = {
   NOT_ONLINE: () => ['bad', t('not consumed, and no consumer is connected')],
   CONSUME_BROADCASTING: () => ['soft', t('unknown: broadcast consumers keep their own offsets')],
   DEAD_LETTER: () => ['bad', t('dead letter')],
+  RETRYING: () => ['warn', t('waits for a retry')],
+  GONE: () => ['soft', t('will not be delivered')],
   UNKNOWN: () => ['soft', t('unknown')],
 };
 const STEPS = { Pub: () => t('sent by'), SubBefore: () => t('delivered to'), SubAfter: () => t('processed by'), EndTransaction: () => t('transaction ended by') };
@@ -99,7 +101,8 @@ const redeliver = (message) => openDialog({
   body: () => [h('p', {}, t('One member of the group processes this message now. Offsets do not change.')), field(t('Consumer group'), select('group', message.tracks.map((each) => [each.group])))],
   run: async (form) => {
     const done = await act('consume', { topic: message.topic, queue: message.queue, offset: message.offset, group: form.group });
-    notify(`${done.by}: ${done.outcome} ${done.remark} (${span(done.took)})`);
+    if (!done.by) return notify(t('{jobs} retried.', { jobs: count(1, 'job') }), { to: address('jobs', message.topic, { group: form.group, id: message.id }), text: t('Details') });
+    return notify(`${done.by}: ${done.outcome} ${done.remark} (${span(done.took)})`);
   },
 });
 
