@@ -25,7 +25,7 @@ import trio
 
 from broker.log.charging import with_charges
 from broker.log.leader_term import AdmissionConfig, LeaderTerm, LogReader, as_callback
-from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_resets
+from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_deleted_ids, with_resets
 from broker.log.requests import PutMessage, Refused, Response, no_such_queue, plain_ok
 from broker.log.sends import Sends
 from broker.metadata.groups import GroupInfo
@@ -195,8 +195,10 @@ class Admission:
             raise ValueError("an entry needs at least one op")
         check_ops(ops, term.view.tables.settings.feature_level)
         ops = with_resets(term.view.tables, with_charges(term.view.tables, ops), self.leader_term.readers_of)
+        deletes = any(isinstance(op, TopicDel) for op in ops)
+        ops = with_deleted_ids(term.view.tables, ops) if deletes else ops
         encoded = [encode_op(op) for op in ops]
-        if any(isinstance(op, TopicDel) for op in ops) and term.batches.current is not None:
+        if deletes and term.batches.current is not None:
             # An entry's payload is applied before its records, so the topic's records must be in an earlier entry.
             term.batches.close()
         batch = term.reserve(sum(map(len, encoded)), 0)

@@ -17,21 +17,24 @@ from broker.metadata.accounts import AccountPut
 from broker.metadata.groups import KEPT_GROUPS_COUNT, Groups
 from broker.metadata.ops import (
     LEVEL_7,
+    LEVEL_8,
     LEVEL_OF,
     ConfigPut,
     GroupPut,
     Op,
     Reset,
     Scalar,
+    TopicDel,
     TopicPut,
 )
 from broker.metadata.retry_topics import is_retry, named_owner
+from broker.metadata.row_kinds import DELETED_TOPICS
 from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
-from trimq.message.names import QUARANTINE_GROUP, retry_topic
+from trimq.message.names import QUARANTINE_GROUP, is_derived, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
@@ -43,6 +46,7 @@ __all__ = [
     "create_group",
     "create_topic",
     "topic_change",
+    "with_deleted_ids",
     "with_resets",
 ]
 
@@ -67,6 +71,9 @@ class CreationRules:
     auto_create_group: bool = True
     default_queues: int = 8
     """The maximum number of queues of an auto-created topic, unless a template topic sets it."""
+
+
+DELETED_IDS_MAX = 64
 
 
 def create_topic(
@@ -158,6 +165,16 @@ def with_resets(tables: Overlaid, ops: Sequence[Op], readers_of: Callable[[str],
             groups = filter(None, map(tables.groups.get, readers_of(op.name))) if rows else ()
             resets += [Reset(group.gid, rows, "topic recreated") for group in groups]
     return [*ops, *resets] if resets else ops
+
+
+def with_deleted_ids(tables: Overlaid, ops: Sequence[Op]) -> Sequence[Op]:
+    """Return ops that delete topics, followed by the one that remembers their ids."""
+    topics = (tables.topics.by_id.get(op.tid) for op in ops if isinstance(op, TopicDel))
+    deleted = [(topic.name, topic.tid) for topic in topics if topic is not None and not is_derived(topic.name)]
+    if not deleted or tables.settings.feature_level < LEVEL_8:
+        return ops
+    known = tables.rows.single(DELETED_TOPICS) or ()
+    return [*ops, DELETED_TOPICS.put((*known, *deleted)[-DELETED_IDS_MAX:])]
 
 
 def create_group(

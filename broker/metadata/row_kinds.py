@@ -30,6 +30,7 @@ __all__ = [
     "CATALOG_STATE",
     "CLOCK_SHIFT",
     "DELAY_OFFSETS",
+    "DELETED_TOPICS",
     "DOUBTED_FOR",
     "EPOCHS",
     "EXPIRING_RETRIES",
@@ -86,6 +87,9 @@ EXPIRING_RETRIES: Final = SingleRow("expiring", RETRY_PREFIX, FLAG)
 
 TRIMMED: Final = RowKind[int, int]("trimmed", (Part.QUEUE,), NUMBER)
 """The offset below which a purge or a topic's limit has deleted a physical queue's messages, on every replica."""
+
+DELETED_TOPICS: Final = SingleRow("deleted topics", "ids", packed(tuple[tuple[str, int], ...]))
+"""The names and ids of the topics that were deleted last, by which the key index finds their jobs. From level 8 on."""
 
 # --- consumer groups
 
@@ -257,6 +261,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
 SINGLE_ROWS: Final = (
     CATALOG_STATE,
     CLOCK_SHIFT,
+    DELETED_TOPICS,
     DOUBTED_FOR,
     EPOCHS,
     EXPIRING_RETRIES,

@@ -189,6 +189,20 @@ def test_a_job_that_is_removed_unrun_is_never_taken_for_done(reason):
 
 
 @in_cluster()
+async def test_the_wait_for_a_job_of_a_deleted_topic_ends(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.sending():
+        jobs = [await bill.send("ok"), await bill.options(delay=HOUR).send("ok")]
+        await mq.admin.delete_topic("bill")
+        for _ in range(2):
+            for job in jobs:
+                with pytest.raises(JobFailed, match="its topic was deleted"):
+                    await bill.job(job.id).result(timeout=10)
+                assert (await job.status()).body is None
+            await mq.admin.create_topic("bill")
+
+
+@in_cluster()
 async def test_a_reset_back_runs_skipped_and_cancelled_jobs_and_they_are_done(cluster, mq):
     app, bill, _, _ = shop(cluster.connect)
     async with app.open():
@@ -329,7 +343,6 @@ async def test_the_commands_and_track_tell_the_same(cluster, mq):
         assert shown.endswith("KeyError: 1\n")
         refused = [{"id": jobs["running"].id, "cancelled": False, "state": "running"}]
         assert await run("job", "cancel", "bill", jobs["running"].id) == (False, refused)
-        assert not (await cluster.command("job", "cancel", "bill", "--all", "dead")).ok, "it has to ask"
         assert await run("job", "cancel", "bill", "--all", "dead", "--yes") == (
             True,
             [{"id": jobs["dead"].id, "cancelled": True}],

@@ -10,7 +10,7 @@ from functools import partial
 import trio
 
 import trimq
-from tests.twins import sending
+from tests.twins import events, sending
 from tests.twins.application import EVERY_20_S
 from tests.twins.journal import Job, Span
 from tests.twins.operating import NOT_DONE, POLL_S
@@ -445,6 +445,13 @@ class Redrive(WhenQuiet):
             if errors and await stage.operator.has_topic(topic):  # the letters of a deleted topic have nowhere to go
                 raise errors[0]
 
+        for job in (
+            stage.journal.jobs_of(topic)[:1]
+            if stage.program.has_job_states(stage.program.service(self.service))
+            else ()
+        ):
+            if job.id and not any(isinstance(step, events.DeleteTopic) for step in stage.program.steps):
+                await stage.operator.command("a retry", partial(stage.operator.mq.admin.retry_job, topic, job.id))
         await stage.operator.command("redrive", redrive)
         await stage.until_quiet()
 
@@ -466,7 +473,7 @@ class Reset(WhenQuiet):
 
 @action(weight=2)
 class Pause(Send):
-    """Jobs arrive while their consumer group is paused."""
+    """Jobs arrive while their consumer group is paused, and the first is cancelled."""
 
     async def run(self, stage: Stage) -> None:
         admin, group = stage.operator.mq.admin, stage.program.topic(self.service)
@@ -482,11 +489,28 @@ class Pause(Send):
         await super().run(stage)
         await trio.sleep(8)
         jobs = [job for job in list(stage.journal.jobs.values())[earlier_jobs:] if job.topic == group]
+        if stage.program.has_job_states(stage.program.service(self.service)) and not any(
+            isinstance(step, Reset) for step in stage.program.steps
+        ):
+            await self._cancel(
+                stage, next(job for job in jobs if job.action is stage.journal.actions[-1] and not job.is_intruder)
+            )
         stage.journal.expect("runs during a pause", sum(len(job.runs) for job in jobs), 0, topic=group)
         await stage.operator.command(
             "resume", partial(admin.update_group, group, enabled=True), partial(is_enabled, True)
         )
         stage.journal.end_break()
+
+    async def _cancel(self, stage: Stage, job: Job) -> None:
+        admin = stage.operator.mq.admin
+
+        async def is_gone() -> bool:
+            return (await admin.job(job.topic, job.id)).state in ("gone", "unknown")
+
+        await stage.waits.until("a job to cancel", lambda: bool(job.id))
+        if not job.has_delay_level and job.service.mode != "lite":
+            job.is_wanted = False
+            await stage.operator.command("a cancellation", partial(admin.cancel_job, job.topic, job.id), is_gone)
 
 
 @action(weight=2)

@@ -45,6 +45,16 @@ def excuse_for(case: Case) -> str | None:
     return next((each.name for each in EXCUSES if case.field in each.fields and each.applies(case)), None)
 
 
+# Older feature levels
+
+
+@excuse(("no result",), "tasks.md", "Below feature level 8, the wait for such a job goes on")
+def old_brokers_cannot_tell_that_a_job_is_gone(case: Case) -> bool:
+    level = case.program.layout.level
+    removals = [events.DeleteTopic] if level >= 7 else [events.DeleteTopic, events.ExpireLog]
+    return level < 8 and not case.job.finished and bool(case.met(*removals))
+
+
 # Time
 
 

@@ -41,15 +41,6 @@ def known_as(case: Case) -> str | None:
     return next((str(each) for each in KNOWN if case.field in each.fields and each.applies(case)), None)
 
 
-# What became of a job
-
-
-@known("jobs", ("no result",))
-def wait_for_a_removed_job_does_not_end(case: Case) -> bool:
-    removals = [events.DeleteTopic] if case.program.layout.level >= 7 else [events.DeleteTopic, events.ExpireLog]
-    return not case.job.finished and bool(case.met(*removals))
-
-
 # One directory
 
 

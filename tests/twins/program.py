@@ -122,6 +122,11 @@ class Program:
     def topics(self) -> list[str]:
         return [self.topic(number) for number in range(len(self.services))]
 
+    def has_job_states(self, service: Service) -> bool:
+        """Return whether the brokers know exactly what has become of a service's jobs, because it is always popped."""
+        may_change = not service.is_task and any(getattr(step, "changes_mode", False) for step in self.steps)
+        return self.layout.level >= 8 and "push" not in service.mode and not may_change
+
     def is_valid(self) -> bool:
         has_valid_services = all(each == each.made_valid(self.layout) for each in self.services)
         return has_valid_services and all(step.fits(self) for step in self.steps)

@@ -52,7 +52,7 @@ class Stage:
         self.acting = trio.StrictFIFOLock()
         """Held during an action."""
         self._nursery = nursery
-        self._is_moving = False
+        self.is_moving = False
         self._first_topics: set[str] = set()
         self._result_waits: dict[Job, trio.CancelScope] = {}
         self._starting = trio.StrictFIFOLock()
@@ -87,16 +87,16 @@ class Stage:
     async def alone(self) -> AsyncIterator[None]:
         """Keep the program, the other events and the service manager waiting during the block."""
         async with self.acting:
-            self._is_moving = True
+            self.is_moving = True
             await self.waits.until_done("the event")
             async with self.fleet.changing:
                 yield
-            self._is_moving = False
+            self.is_moving = False
 
     @asynccontextmanager
     async def beside_others(self) -> AsyncIterator[None]:
         """Run an event, but not while another is `alone`."""
-        await self.waits.until("a restore", lambda: not self._is_moving)
+        await self.waits.until("a restore", lambda: not self.is_moving)
         with self.waits.waiting_for("the event"):
             yield
 

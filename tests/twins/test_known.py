@@ -27,9 +27,6 @@ def program(layout, services, *steps):
 
 
 EXAMPLES = {
-    "wait for a removed job does not end": program(
-        ONE, Service(has_output=True), Send(delay_s=5), DeleteTopic(after_s=2)
-    ),
     "new topic misses a replica group": program(TWO, TASK, Outage(seconds=2), Wait(), Configure()),
     "senders create a deleted topic piecemeal": program(
         TWO, ORDERED_TASK, Send(count=8), DeleteTopic(after_s=0.5), Wait(), Send(count=20, apart_s=0.4)

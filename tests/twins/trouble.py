@@ -26,6 +26,7 @@ TROUBLE = (
     "lost",
     "late",
     "untrue",
+    "wrong status",
     "internal error",
     "stalled",
     "crashed",

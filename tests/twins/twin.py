@@ -20,7 +20,7 @@ from broker.replication.base import GroupFailed
 from broker.store.errors import StoreError
 from namesrv.config import NamesrvConfig
 from tests.support.bugs import run_simulation
-from tests.twins import ledger
+from tests.twins import ledger, statuses
 from tests.twins.actions import Action, Wait
 from tests.twins.application import BankIsClosed
 from tests.twins.cluster import SETTINGS
@@ -51,6 +51,7 @@ def run_twin(program: Program, *, is_disturbed: bool, log: Callable[[str], None]
             nursery.start_soon(stage.waits.watch)
             with _noting_internal_errors(stage):
                 await stage.set_up()
+                nursery.start_soon(statuses.keep_asking, stage)
                 await _play(stage, is_disturbed)
                 await _finish(stage)
             nursery.cancel_scope.cancel()
@@ -127,6 +128,7 @@ async def _finish(stage: Stage) -> None:
     async with stage.fleet.changing:
         await stage.fleet.stop()
         await ledger.enter_cluster(stage)
+        await statuses.enter_statuses(stage)
         await stage.fleet.fill()  # nothing may be left for them, or keep them from starting
         await trio.sleep(3)
         await stage.stop_application()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -131,10 +132,9 @@ class JobQuery:
             outages.append(
                 NoRoute("no broker is registered", advice="start a broker, or check the name server address")
             )
-        try:
-            names = [group.name for group in (await self.instance.routes.whole(self.topic)).groups]
-        except NoRoute:  # its dead letters outlive a topic
-            names = sorted(cluster.brokerAddrTable)
+        hosts: list[str] = []
+        with suppress(NoRoute):
+            hosts = [group.name for group in (await self.instance.routes.whole(self.topic)).groups]
 
         async def ask(name: str) -> list[_Answer]:
             try:
@@ -146,7 +146,10 @@ class JobQuery:
                 return []
             return [_Answer(name, row, header) for row in rows]
 
-        answers = [answer for of_group in await in_parallel(names, ask) for answer in of_group]
+        answers = [answer for of_group in await in_parallel(hosts, ask) for answer in of_group]
+        if not answers:  # the others may have had the topic before its deletion, which its dead letters outlive
+            others = sorted(cluster.brokerAddrTable.keys() - hosts)
+            answers = [answer for of_group in await in_parallel(others, ask) for answer in of_group]
         return answers, next(iter(outages), None)
 
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.consuming.jobs.states import Reader, closed_letters
+from broker.consuming.jobs.states import Reader, behind, closed_letters
 from broker.slices import Sliced
 from trimq.message import names, properties
 from trimq.message.record import Record
@@ -90,6 +90,9 @@ class JobCounts:
                 cursor = self._cursors.applied(reader.gid, key)
                 counts.update(waiting=waiting, running=cursor.held, retrying=cursor.failed)
                 counts.update(scheduled=cursor.in_flight - cursor.held - cursor.failed)
+                for lease in behind(cursor).values():
+                    counts["waiting"] += 1
+                    counts["scheduled" if lease.is_released else "retrying"] -= 1
                 if (copy := await self._finder.copy_at(reader, key, oldest)) is not None:
                     times.append(_due_since(copy.record))
         return TaskRow(

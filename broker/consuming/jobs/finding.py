@@ -9,10 +9,11 @@ import trio
 from msgspec.structs import replace
 
 from broker.consuming.jobs.notes import FOREVER_MS, Note, Notes, record_at
-from broker.consuming.jobs.states import PURGED, Copy, Judge, Reader, id_of
+from broker.consuming.jobs.states import DELETED_TOPIC, PURGED, Copy, Judge, Reader, id_of
 from broker.deferred.delay import DELAY_TOPIC
 from broker.log.requests import Refused
 from broker.metadata.ops import key_of, tid_of
+from broker.metadata.row_kinds import DELETED_TOPICS
 from broker.topics.compaction import READ_BYTES, READ_COUNT
 from trimq.errors import BadRequest, RecordError
 from trimq.message import names, properties
@@ -138,7 +139,7 @@ class Finder:
         if row.state is JobState.DONE or is_skipped:
             failed = max([copy.record.reconsume_times, *since_copy])
             row = replace(row, attempt=failed + (row.state is JobState.DONE))
-        return replace(row, failures=()) if row.reason == PURGED else row
+        return replace(row, failures=()) if row.reason == PURGED or copy.key == DELETED_TOPIC else row
 
     # --- looking up
 
@@ -148,8 +149,9 @@ class Finder:
 
     async def _positions(self, reader: Reader, wanted: Wanted) -> list[int]:
         key, found = wanted.text.encode(errors="replace"), list[int]()
-        for topic in self._topics(reader):
-            found += await self._store.query_key(topic.tid, key, wanted.since_ms, FOREVER_MS, COPIES_MAX)
+        deleted = [tid for name, tid in self._state.rows.single(DELETED_TOPICS) or () if name == reader.topic]
+        for tid in *(topic.tid for topic in self._topics(reader)), *deleted:
+            found += await self._store.query_key(tid, key, wanted.since_ms, FOREVER_MS, COPIES_MAX)
         return found
 
     async def _copies(self, reader: Reader, wanted: Wanted, positions: Sequence[int]) -> list[Copy]:
@@ -167,8 +169,10 @@ class Finder:
     def copy_of(self, reader: Reader, record: Record) -> Copy | None:
         """Return a record of the local log as a copy, if it is the reader's."""
         topic = self._state.topics.get(record.topic)
-        if topic is None or not reader.owns(record) or self._state.topics.is_orphan(record):
+        if not reader.owns(record):
             return None
+        if topic is None or self._state.topics.is_orphan(record):
+            return Copy(record, DELETED_TOPIC, record.queue_offset)
         number, offset = topic.locate(record.queue_id, record.queue_offset)
         return Copy(record, key_of(topic.tid, number & 0xFFFF), offset)
 

@@ -6,6 +6,7 @@ oldest first, and the others newest first.
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ import trio
 
 from broker.consuming.jobs.finding import Finder, Job, Wanted
 from broker.consuming.jobs.notes import Notes, record_at
-from broker.consuming.jobs.states import Copy, Judge, Reader, closed_letters, id_of
+from broker.consuming.jobs.states import Copy, Judge, Reader, behind, closed_letters, id_of
 from broker.deferred.delay_routing import due_of
 from broker.metadata.leases import LeaseState
 from broker.metadata.skips import Cause, gaps
@@ -163,7 +164,9 @@ class Lister:
         if state is not JobState.WAITING:
             return cursor.offsets_in(_LEASE_STATES[state], start)
         unread = gaps(max(start, first, cursor.next), end, cursor.pushed.finished)
-        return chain(cursor.offsets_in(_LEASE_STATES[state], max(start, first)), *(range(*gap) for gap in unread))
+        held_up = [offset for offset in behind(cursor) if offset >= start]
+        leased = heapq.merge(held_up, cursor.offsets_in(_LEASE_STATES[state], max(start, first)))
+        return chain(leased, *(range(*gap) for gap in unread))
 
     async def _copy_at(self, reader: Reader, position: int) -> Copy | None:
         record = await record_at(self._store, position)

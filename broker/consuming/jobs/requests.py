@@ -17,7 +17,7 @@ from broker.consuming.jobs.changing import JobChanges
 from broker.consuming.jobs.counting import JobCounts
 from broker.consuming.jobs.finding import Finder, Job, Wanted
 from broker.consuming.jobs.listing import Lister
-from broker.consuming.jobs.states import Judge, Reader
+from broker.consuming.jobs.states import DELETED_TOPIC, Judge, Reader
 from broker.filter.selection import FilterCache
 from broker.hooks import Component
 from broker.metadata.ops import LEVEL_8
@@ -200,7 +200,7 @@ class JobRequests(Component):
     def _is_readable(self, reader: Reader, job: Job) -> bool:
         """Return False if it has been deleted and will not run, or an extension withholds it."""
         queue = self._queues.find(job.copy.key)
-        is_deleted = queue is not None and job.copy.offset < queue.bounds()[0]
+        is_deleted = job.copy.key == DELETED_TOPIC or (queue is not None and job.copy.offset < queue.bounds()[0])
         if is_deleted and job.row.state not in (JobState.RUNNING, JobState.RETRYING):
             return False
         return self._screen is None or self._passes_screen(self._screen, reader, job.copy.record)

@@ -34,9 +34,11 @@ if TYPE_CHECKING:
     from broker.topics.resolver import Queues
     from trimq.env import Clock
 
-__all__ = ["NO_GROUP", "PURGED", "Copy", "Judge", "Reader", "closed_letters", "id_of"]
+__all__ = ["DELETED_TOPIC", "NO_GROUP", "PURGED", "Copy", "Judge", "Reader", "behind", "closed_letters", "id_of"]
 
 NO_GROUP: Final = -1
+DELETED_TOPIC: Final = -1
+"""The queue key of a copy that was deleted with its topic."""
 PURGED: Final = "purged"
 _EXPIRED: Final = "expired"
 _TOO_OLD: Final = "it has ended, and the brokers have forgotten how"
@@ -84,6 +86,13 @@ def id_of(record: Record) -> str:
     return (properties.get(record.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
 
 
+def behind(cursor: Cursor) -> dict[int, Lease]:
+    """Return the messages of an ordered queue that wait out a delay only because the first does."""
+    blocking = cursor.blocking()
+    first = cursor.first_ordered if blocking else None
+    return {offset: lease for offset, lease in blocking.items() if offset != first and not lease.is_held}
+
+
 def closed_letters(tables: Tables, group: str, key: int) -> tuple[int, frozenset[int]]:
     """Return the offset below which dead letters are redriven or cancelled, and the later ones that are."""
     gid = tables.groups.offsets_id(redrive_group(group))
@@ -121,6 +130,8 @@ class Judge:
             offset=copy.offset,
             storedMs=record.store_ms,
         )
+        if copy.key == DELETED_TOPIC:
+            return _gone(replace(row, queueId=record.queue_id), "its topic was deleted")
         if stored_in in (names.TIMER_TOPIC, DELAY_TOPIC):
             return self._delayed(reader, row, record)
         queue = self.queues.find(copy.key)
@@ -166,12 +177,15 @@ class Judge:
         if lease.is_held:
             worker = self.workers.of(cursor, lease.pop_ms, row.offset)
             return replace(row, state=JobState.RUNNING, attempt=row.attempt + 1, sinceMs=lease.pop_ms, worker=worker)
-        due_ms = self.cursors.wall_time_of(lease.until_ms)
-        if lease.state is LeaseState.FAILED:
+        due_ms, is_behind = (
+            self.cursors.wall_time_of(lease.until_ms),
+            lease.is_in_batch and row.offset in behind(cursor),
+        )
+        if lease.state is LeaseState.FAILED and not is_behind:
             return replace(row, state=JobState.RETRYING, attempt=row.attempt + 1, dueMs=due_ms)
         if reason := self._why_undeliverable(record, row.offset, queue):
             return _gone(row, reason)
-        if lease.is_ready:
+        if lease.is_ready or is_behind:
             return replace(row, state=JobState.WAITING, sinceMs=row.storedMs)
         return replace(row, state=JobState.SCHEDULED, dueMs=due_ms)
 
