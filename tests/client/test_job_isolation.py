@@ -287,7 +287,7 @@ def test_a_time_in_the_hour_of_a_clock_change_is_unchanged():
     when = datetime(2026, 10, 25, 2, 30, tzinfo=Ambiguous())
     assert (arrived := Codec(datetime).decode(encode_value(when))) != when
     assert arrived.timestamp() == when.timestamp()
-    Codec(datetime).check(when, encode_value(when))
+    assert Codec(datetime).encode(when) == (encode_value(when), "")
 
 
 def test_constraints_that_nothing_would_check_are_refused():

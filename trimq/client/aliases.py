@@ -86,8 +86,11 @@ def with_readable_keys(kind: Any, body: bytes, *, by_name: bool) -> bytes:
 
 
 def _renamed(kind: Any, value: Raw, by_name: bool) -> Raw:
+    opening = bytes(memoryview(value)[:1])
+    if opening not in (b"{", b"["):
+        return value
     kind = _unwrapped(kind)
-    origin, arguments, opening = get_origin(kind), get_args(kind), bytes(memoryview(value)[:1])
+    origin, arguments = get_origin(kind), get_args(kind)
     if origin in (Union, UnionType):
         return _renamed(_closest_member(arguments, value, by_name), value, by_name)
     if opening == b"{" and _declared_fields(kind):

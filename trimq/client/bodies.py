@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
 from typing import Any, Final, NewType
 
 import msgspec
 
 from trimq.client.aliases import exchanges_keys, has_write_only_keys, validates_raw_input, with_readable_keys
-from trimq.client.pydantic_types import has_nested_models, pydantic_decoder
+from trimq.client.pydantic_types import has_nested_models, is_pydantic_scalar, pydantic_decoder, scalar_adapter
 from trimq.errors import BadRequest
 
 __all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain", "with_aliases"]
@@ -19,11 +21,43 @@ CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
 JSON: Final = "application/json"
 _JSON_VALUES: Final[tuple[object, ...]] = ({}, [], "", 0)
+_TEXT_LIKE: Final = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
+
+
+def _is_scalar(kind: object) -> bool:
+    """Return whether this is a class that msgspec does not know, and that JSON holds as text or as a number."""
+    return isinstance(kind, type) and issubclass(kind, (str, int, float, *_TEXT_LIKE))
+
+
+def _is_lazy_text(value: object) -> bool:
+    """Return whether this is one of Django's lazy strings, such as a translation."""
+    return type(value).__module__ == "django.utils.functional" and hasattr(type(value), "casefold")
+
+
+def _scalar_to_builtin(value: Any) -> object:
+    if isinstance(value, _TEXT_LIKE) or _is_lazy_text(value):
+        value = str(value)
+    if isinstance(value, str):
+        return str.__str__(value)  # `str` would call a subclass's method, which may return the subclass
+    if isinstance(value, int) and not isinstance(value, bool):  # msgspec passes on a bool that is a key
+        return int(value)
+    if isinstance(value, float):
+        return float(value)
+    if is_pydantic_scalar(value.__class__):
+        return msgspec.Raw(scalar_adapter(value.__class__).dump_json(value))
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
+
+
+def _scalar_from_builtin(kind: Any, value: object) -> object:
+    if not _is_scalar(kind):
+        raise NotImplementedError(f"cannot decode JSON into {kind!r}")
+    written_as = next((base for base in (int, float) if issubclass(kind, base)), str)
+    return kind(msgspec.convert(value, written_as))
 
 
 def _to_builtin(value: Any) -> object:
     if not _is_pydantic(type(value)):
-        raise TypeError(f"{type(value).__name__} is not JSON serializable")
+        return _scalar_to_builtin(value)
     try:
         return msgspec.Raw(value.model_dump_json(by_alias=not exchanges_keys(value.__class__)))
     except TypeError:  # the class overrides the method, and decides about aliases itself
@@ -31,12 +65,24 @@ def _to_builtin(value: Any) -> object:
 
 
 def _from_builtin(kind: Any, value: object) -> object:
-    if _is_json_base(kind) and isinstance(value, kind):
-        return value
-    if not _is_pydantic(kind):
-        raise NotImplementedError(f"cannot decode JSON into {kind!r}")
+    return _converter(kind)(value)
+
+
+@lru_cache(maxsize=512)
+def _converter(kind: Any) -> Callable[[object], object]:
+    """Return the function that turns decoded JSON into a class that msgspec does not know."""
+    if _is_pydantic(kind):
+        return partial(_validated, kind.model_validate_json)
+    if is_pydantic_scalar(kind):
+        return partial(_validated, scalar_adapter(kind).validate_json)
+    if _is_json_base(kind):
+        return lambda value: value if isinstance(value, kind) else _scalar_from_builtin(kind, value)
+    return partial(_scalar_from_builtin, kind)
+
+
+def _validated(validate: Callable[[bytes], object], value: object) -> object:
     try:
-        return kind.model_validate_json(msgspec.json.encode(value))
+        return validate(msgspec.json.encode(value))
     except ValueError as error:
         raise ValueError(explain(error)) from error
 
@@ -65,6 +111,8 @@ def encode(body: object) -> tuple[bytes, str | None]:
     try:
         if isinstance(body, str):
             return body.encode(), None
+        if _is_lazy_text(body):
+            return str(body).encode(), None
         if type(body).__module__.startswith("trimq."):
             raise TypeError(f"{type(body).__name__} is one of trimq's own classes")
         return _encoder.encode(body), JSON
@@ -124,14 +172,19 @@ def with_aliases(kind: Any, validate: Callable[[bytes], Any], *, by_name: bool) 
     return decode
 
 
-def check_decodable(kind: Any) -> None:
-    """Raise `BadRequest` if `kind` is a class that JSON cannot be decoded into."""
+def check_decodable(kind: Any, *, may_be_scalar: bool = False) -> None:
+    """Raise `BadRequest` if `kind` is a class that JSON cannot be decoded into.
+
+    A class such as `Path` needs `may_be_scalar`, because as a handler's parameter it means a resource.
+    """
     import msgspec.inspect
 
     decoder(kind)
     while isinstance(kind, NewType) or hasattr(kind, "__metadata__"):
         kind = kind.__supertype__ if isinstance(kind, NewType) else kind.__origin__
     if _is_json_base(kind) or _is_pydantic(kind) or hasattr(kind, "__pydantic_validator__") or has_nested_models(kind):
+        return
+    if may_be_scalar and _is_scalar(kind):
         return
     found = msgspec.inspect.type_info(kind)
     if isinstance(found, msgspec.inspect.CustomType) and found.cls is kind:

@@ -38,6 +38,7 @@ __all__ = [
     "Outgoing",
     "batch_body",
     "check_flag",
+    "check_size",
     "decode_record",
     "decode_records",
     "delay_level",
@@ -178,14 +179,18 @@ def with_stored_keys(message: Message, stored: bytes) -> Message:
     )
 
 
-def pack_body(body: bytes, compress_over: int, method: str = "zlib") -> tuple[bytes, int]:
-    """Return the body, compressed if that is worthwhile, and the flag bits for its compression."""
-    size = len(body)
-    if size > BODY_BYTES_MAX:
+def check_size(body: bytes) -> None:
+    if len(body) > BODY_BYTES_MAX:
         raise BadRequest(
-            f"the body is {size:,} bytes, which exceeds the limit of {BODY_BYTES_MAX:,}",
+            f"the body is {len(body):,} bytes, which exceeds the limit of {BODY_BYTES_MAX:,}",
             advice="send a reference to the data, or split it",
         )
+
+
+def pack_body(body: bytes, compress_over: int, method: str = "zlib") -> tuple[bytes, int]:
+    """Return the body, compressed if that is worthwhile, and the flag bits for its compression."""
+    check_size(body)
+    size = len(body)
     if size >= compress_over:
         packed, bits = compress(body, method)
         if len(packed) < size:

@@ -7,17 +7,27 @@ from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from importlib import import_module
+from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 from uuid import UUID
 
 from trimq.errors import BadRequest
 
-__all__ = ["has_constraints", "has_nested_models", "pydantic_decoder", "type_adapter"]
+__all__ = [
+    "has_constraints",
+    "has_nested_models",
+    "has_pydantic_scalars",
+    "is_pydantic_scalar",
+    "pydantic_decoder",
+    "scalar_adapter",
+    "type_adapter",
+]
 
 _CONTAINERS: Final = (Union, UnionType, list, tuple, set, frozenset, dict, Sequence, Mapping, Set)
-_SCALARS: Final = (NoneType, int, float, str, Decimal, UUID, date, time, timedelta, Enum)
+_SCALARS: Final = (NoneType, int, float, str, Decimal, UUID, date, time, timedelta, Enum, PurePath)
 
 
 def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
@@ -31,7 +41,7 @@ def pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
 def _check_parts(kind: Any) -> None:
     """Raise `BadRequest` for a part that pydantic may not read as msgspec has written it, such as bytes in base64."""
     origin = get_origin(kind)
-    if origin is Literal or hasattr(origin or kind, "__pydantic_validator__"):
+    if origin is Literal or hasattr(origin or kind, "__pydantic_validator__") or is_pydantic_scalar(kind):
         return
     if origin is Annotated or isinstance(kind, NewType):
         _check_parts(kind.__supertype__ if isinstance(kind, NewType) else kind.__origin__)
@@ -54,6 +64,26 @@ def type_adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optio
         return pydantic.TypeAdapter(kind, **options)
     except pydantic.PydanticUserError as error:
         raise BadRequest(str(error).partition("\n")[0]) from None
+
+
+def is_pydantic_scalar(kind: object) -> bool:
+    """Return whether this is one of pydantic's classes for single values, such as `HttpUrl`, and not a secret."""
+    if not isinstance(kind, type) or hasattr(kind, "__pydantic_validator__") or hasattr(kind, "get_secret_value"):
+        return False
+    is_pydantics = any(base.__module__.startswith("pydantic") for base in kind.__mro__)
+    return is_pydantics and (hasattr(kind, "__get_pydantic_core_schema__") or kind.__name__.endswith("Url"))
+
+
+@lru_cache(maxsize=512)
+def scalar_adapter(kind: type) -> Any:  # Any: pydantic is optional
+    return type_adapter(kind)
+
+
+def has_pydantic_scalars(kind: Any) -> bool:
+    """Return whether a type is or has one. msgspec cannot read those that yield another class, as `EmailStr` does."""
+    if get_origin(kind) is Annotated:
+        return has_pydantic_scalars(kind.__origin__)
+    return is_pydantic_scalar(kind) or any(map(has_pydantic_scalars, get_args(kind)))
 
 
 def has_nested_models(kind: Any) -> bool:
