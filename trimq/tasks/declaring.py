@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
 import msgspec
 
 from trimq.client.attempt import attempt_of
-from trimq.client.bodies import encode_value, explain
+from trimq.client.bodies import explain
 from trimq.client.client import Client
 from trimq.client.model import Received, Start
 from trimq.client.outcomes import DONE
@@ -178,9 +178,8 @@ class TaskWorker:
             return
         lift_time_limit(job)
         try:
-            value = encode_value(result)
-            self._task.result_codec.check(result, value)
-            outcome = Outcome(value=msgspec.Raw(value), digest=digest_of(job))
+            value, details = self._task.result_codec.encode(result)
+            outcome = Outcome(value=msgspec.Raw(value), digest=digest_of(job), details=details)
         except Exception as error:  # a validator may raise anything, and the job must not run again
             reason = error.message if isinstance(error, BadRequest) else explain(error) or type(error).__name__
             failed = Failed.of_result(f"is invalid: {reason}")

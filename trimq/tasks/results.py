@@ -67,6 +67,8 @@ class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a job that was not stored because it repeats an idempotency key, the id of the first."""
     digest: str = ""
     """That of the job's arguments. Workers of 0.4 leave it out."""
+    details: str = ""
+    """What the JSON of the value leaves out (`trimq.tasks.details`)."""
 
     def may_follow(self, first: Outcome) -> bool:
         """Return whether this is a result of the same job. Any sender can give its own job another's id."""

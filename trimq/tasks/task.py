@@ -221,7 +221,7 @@ class Definition:
             state = JobState.DONE if error.has_run else JobState.DEAD
             raise JobFailed(text, id=job, error_type=error.type, state=state)
         try:
-            return self.result_codec.decode(bytes(outcome.value))
+            return self.result_codec.decode(bytes(outcome.value), outcome.details)
         except Exception as invalid:  # a validator may raise anything
             raise BadRequest(f"the result of job {job} has another type: {explain(invalid):.1024}") from invalid
 
@@ -369,14 +369,15 @@ class _Sender(Generic[P]):
         Raises `BadRequest` if the arguments do not match the task's parameters.
         """
         task = self._task
-        body = task.arguments.encode(args, kwargs)
+        body, properties = task.arguments.encode(args, kwargs)
         fields: MessageFields = {**self._fields, "content_type": JSON}
         if task.settings.priorities is not None:
             fields.setdefault("priority", 0)
         if isinstance(key := fields.get("idempotency_key"), str) and key.isprintable() and key:
             fields["keys"] = [as_message_key(key)]
         if task.has_results and self._wants_result:
-            fields["properties"] = {WANTS_RESULT: "1"}
+            properties[WANTS_RESULT] = "1"
+        fields["properties"] = properties
         return Message.of(task.settings.topic, body, **fields)
 
 
