@@ -21,6 +21,7 @@ from broker.admin.consumer_lag import ConsumerLag
 from broker.admin.failovers import Failovers
 from broker.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.admin.history import History
+from broker.admin.kept_bytes import KeptBytes
 from broker.admin.leftovers import Leftovers
 from broker.admin.lite import LiteAdmin
 from broker.admin.progress import ProgressAdmin
@@ -138,6 +139,7 @@ from broker.topics.retention import DiskReserve, TopicRetention
 from trimq.grpc.calls import GrpcClients
 from trimq.remoting.client import RemotingClient
 from trimq.remoting.tls import ServerTls
+from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import RequestCode
 
 if TYPE_CHECKING:
@@ -259,11 +261,12 @@ class Wiring:
             DelayedMessages(state, store, is_retry),
             cursors,
         )
-        add(
-            Keeping(state, store, admission, replicator, Unfinished(state, store, self.subscriptions, backlog, cursors))
-        )
+        unfinished = Unfinished(state, store, self.subscriptions, backlog, cursors)
+        add(Keeping(state, store, admission, replicator, unfinished))
         producing = self._producing(peers, reach)
         keys = add(Keys(config.idempotency_keys_max, admission, replicator))
+        kept = add(KeptBytes(state, store, self.subscriptions, unfinished, producing.pipeline))
+        self.access.throttle.meters = {Quota.KEPT_BYTES: kept.used, Quota.IDEMPOTENCY_KEYS: keys.used}
         placements = add(
             Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys, counters)
         )
@@ -343,6 +346,7 @@ class Wiring:
             admission.sends,
             config,
             producing.pipeline.idle,
+            lambda: producing.pipeline.over_quota,
             producing.pipeline.defer_all,
             counters.took,
         )

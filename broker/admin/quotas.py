@@ -58,10 +58,10 @@ async def quota_metrics(state: GroupState, throttle: Throttle) -> list[Family]:
         for quota, _ in account.quotas:
             rows.append(({"account": account.name, "quota": quota}, _row(state, throttle, account, Quota(quota))))
     limits = [(labels, row.limit or 0) for labels, row in rows]
-    used = [(labels, row.used or 0) for labels, row in rows]
+    used = [(labels, row.used) for labels, row in rows if row.used is not None]
     refused = [(labels, row.refused) for labels, row in rows]
     return [
-        Family("trimq_quota_limit", "gauge", "An account's quota: a number, or bytes per second.", limits),
+        Family("trimq_quota_limit", "gauge", "An account's quota: a number, bytes, or bytes per second.", limits),
         Family("trimq_quota_used", "gauge", "An account's use of a quota.", used),
         Family("trimq_quota_refused_total", "counter", "Requests that were refused for a quota.", refused),
     ]
@@ -69,7 +69,9 @@ async def quota_metrics(state: GroupState, throttle: Throttle) -> list[Family]:
 
 def _row(state: GroupState, throttle: Throttle, account: Account, quota: Quota) -> QuotaRow:
     used = None
-    if quota not in (*RATES, Quota.CONNECTIONS):
+    if quota in throttle.meters:
+        used = throttle.meters[quota](account.name)
+    elif quota not in (*RATES, Quota.CONNECTIONS):
         used = state.progress.total((account.name, quota))
     elif account.has_quotas:
         used = throttle.used(account.name, quota)

@@ -35,8 +35,10 @@ __all__ = [
     "lacks_room",
     "lite_charges",
     "on_behalf_of",
+    "over_quota",
     "paid_alike",
     "payer_of_group",
+    "payer_of_topic",
     "require_room",
     "schedule_charges",
     "unpaid",
@@ -44,6 +46,10 @@ __all__ = [
 ]
 
 _QUOTA_OF_ROW: Final = {SUBSCRIPTIONS.name: Quota.SUBSCRIPTIONS, SCHEDULES.name: Quota.SCHEDULES}
+_REMEDIES: Final[Mapping[str, str]] = {
+    Quota.KEPT_BYTES: "let consumers finish what its topics keep until done, purge their dead letters",
+    Quota.IDEMPOTENCY_KEYS: "wait until some expire, shorten its topics' idempotency window",
+}
 
 
 class OverQuota(Refused):
@@ -51,8 +57,9 @@ class OverQuota(Refused):
 
     def __init__(self, account: Account, quota: str) -> None:
         remark = (
-            f"account {account.name} would exceed its quota of {account.limit(quota)} {quota}: remove some, or raise "
-            f"it with trimq account quota {account.name} --{quota.replace('_', '-')}"
+            f"account {account.name} would exceed its quota of {account.limit(quota)} {quota}: "
+            f"{_REMEDIES.get(quota, 'remove some')}, or raise it with "
+            f"trimq account quota {account.name} --{quota.replace('_', '-')}"
         )
         if quota in (Quota.GROUPS, Quota.SUBSCRIPTIONS):
             remark += f". {KEPT_GROUPS_COUNT}"
@@ -163,6 +170,19 @@ def payer_of_group(tables: Tables, name: str) -> str:
     return charge.account if charge else ""
 
 
+def payer_of_topic(tables: Tables, tid: int) -> str:
+    """Return the account for which a topic counts, or ""."""
+    charge = tables.rows.get(CHARGES[Quota.TOPICS], tid)
+    return charge.account if charge else ""
+
+
+def over_quota(account: Account, quota: str) -> OverQuota:
+    """Count a refusal of the current request, and return it."""
+    if (payer := _payer.get()) is not None:
+        payer.refused(account.name, quota)
+    return OverQuota(account, quota)
+
+
 def _require_room_for(tables: Tables, charges: Sequence[ProgressPut | ProgressDel]) -> None:
     if _paying_account():
         added = Counter[tuple[str, str]]()
@@ -213,9 +233,7 @@ def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
     if account is None or count <= 0 or (limit := account.limit(quota)) is None:
         return
     if tables.progress.total((name, quota)) + count > limit:
-        if (payer := _payer.get()) is not None:
-            payer.refused(name, quota)
-        raise OverQuota(account, quota)
+        raise over_quota(account, quota)
 
 
 def lacks_room(tables: Tables, quota: str, count: int) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from broker.accounts import Account
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.groups import KEPT_GROUPS_COUNT, Groups
@@ -36,6 +37,7 @@ from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
 from trimq.message.names import QUARANTINE_GROUP, is_derived, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
+from trimq.wire.body.quotas import LEVEL_8_QUOTAS
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -206,17 +208,26 @@ def check_ops(ops: Sequence[Op], feature_level: int) -> None:
                 f"op {op.code} needs feature level {LEVEL_OF[op.code]}, but the replica group is at level "
                 f"{feature_level}",
             )
-        if isinstance(op, AccountPut) and op.account.quotas and feature_level < LEVEL_7:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER,
-                f"quotas of {op.account.name} need feature level 7: upgrade all replicas, and remove maxFeatureLevel",
-                Reason.LEVEL_TOO_LOW.ext,
-            )
+        if isinstance(op, AccountPut):
+            _check_quotas(op.account, feature_level)
         if isinstance(op, ConfigPut):
             try:
                 check_setting(op.key, op.value)
             except ValueError as problem:
                 raise Refused(ResponseCode.INVALID_PARAMETER, str(problem)) from None
+
+
+def _check_quotas(account: Account, feature_level: int) -> None:
+    later = [quota for quota, _ in account.quotas if quota in LEVEL_8_QUOTAS]
+    needed = LEVEL_8 if later else LEVEL_7
+    if account.quotas and feature_level < needed:
+        which = f" ({', '.join(later)})" if later else ""
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            f"quotas of {account.name}{which} need feature level {needed}: upgrade all replicas, and remove "
+            "maxFeatureLevel",
+            Reason.LEVEL_TOO_LOW.ext,
+        )
 
 
 def _check_topic_room(topics: Topics, name: str) -> None:

@@ -20,6 +20,10 @@ class RememberedKey(NamedTuple):
     rows: tuple[StoredRow, ...]
     is_copy: bool = False
     """Whether another replica group has handed it over. It then counts for that one's limit."""
+    account: str = ""
+    """The account for whose quota it counts. This and `bodies` need `LEVEL_8`."""
+    bodies: str = ""
+    """The digest of its messages' bodies, if that is known."""
 
     @property
     def weight(self) -> int:
@@ -32,10 +36,15 @@ class KeyPlacement(NamedTuple):
     """Whether the other replica groups have handed over their keys, and accept no other placement."""
 
 
+def _encode_key(key: RememberedKey) -> bytes:
+    """Release 0.4 reads only a row of three fields."""
+    return msgspec.msgpack.encode(key if key.account or key.bodies else key[:3])
+
+
 KEYS: Final = RowKind[tuple[int, str], RememberedKey](
     "idempotency key",
     (Part.TOPIC, Part.TEXT),
-    as_bytes(msgspec.msgpack.encode, msgspec.msgpack.Decoder(RememberedKey).decode),
+    as_bytes(_encode_key, msgspec.msgpack.Decoder(RememberedKey).decode),
 )
 """By topic, and by a digest of the account and the key."""
 KEY_TIME: Final = SingleRow("idempotency", "time", NUMBER)

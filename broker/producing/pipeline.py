@@ -6,19 +6,20 @@ runs `STEPS`, which route it and may write to the log. A request with several me
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
 The compiled path (`broker.log.plain_sends`) accepts only sends for which every step is a no-op. It checks
-`Pipeline.idle` for the broker and `Topic.plain_sends` for the topic. The exception is the last step, which it runs
-through `Pipeline.defer_all` for delayed and half messages.
+`Pipeline.idle` for the broker, and `Topic.plain_sends` and `Pipeline.over_quota` for the topic. The exception is the
+last step, which it runs through `Pipeline.defer_all` for delayed and half messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from broker.config import BrokerConfig
 from broker.filter.selection import expiry_ms
 from broker.log.admission import Admission
+from broker.log.charging import over_quota
 from broker.log.requests import RECORD_BYTES, PutMessage, Refused, illegal, no_such_queue
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, conflict
@@ -30,6 +31,7 @@ from trimq.message import imports, names, properties
 from trimq.message.batch import BatchElement
 from trimq.message.lite import check_lite_topic
 from trimq.message.permissions import PERM_WRITE
+from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -109,6 +111,8 @@ class Pipeline:
         self._before_store = before_store
         self._defer_message = defer
         self._spend_credit = spend_credit
+        self.over_quota: Mapping[int, str] = {}
+        """The ids of the topics whose account has reached its quota of kept bytes, with its name."""
 
     def validate(self, entrance: RequestKind, message: PutMessage, batch: Elements = None) -> None:
         """Raise `Refused` unless the message may be stored. Remove the properties that only a broker may set."""
@@ -175,6 +179,11 @@ class Pipeline:
             # A message in transit was accepted before its queue moved.
             in_transit = message.relayed and message.producer_group == names.TRANSIT_TOPIC
             message.refusal = None if in_transit else read_only(topic.name, config)
+        elif topic is not None and topic.tid in self.over_quota and entrance not in (SCHEDULE, OCCURRENCE):
+            # A worker declares its schedules when it starts, and only workers can free the quota.
+            account = self._admission.view.tables.accounts.by_name.get(self.over_quota[topic.tid])
+            if account is not None and account.limit(Quota.KEPT_BYTES) is not None:
+                message.refusal = over_quota(account, Quota.KEPT_BYTES)
 
     def _target(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         name = message.topic.decode()

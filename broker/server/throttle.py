@@ -163,6 +163,8 @@ class Throttle:
     def __init__(self, accounts: Mapping[str, Account]) -> None:
         self._accounts = accounts
         self._uses: dict[str, _Use] = {}
+        self.meters: Mapping[Quota, Callable[[str], int | None]] = {}
+        """For the quotas that the leader measures elsewhere, the function that returns an account's use."""
 
     def accounts_changed(self) -> None:
         for name in list(self._uses):

@@ -25,6 +25,7 @@ from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo, encoded_names_of
 from trimq.wire.body.base import convert_body, decode_body, encode_body
 from trimq.wire.body.catalog import ACCOUNT, REVOKED, AccountRecord, CatalogEntry, combine, scope
+from trimq.wire.body.quotas import LEVEL_8_QUOTAS
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -605,7 +606,7 @@ def _is_restricted(record: AccountRecord) -> bool:
     implied = {encoded_names_of(policy.resource) for policy in record.policies if policy.allow}
     rules = [policy for policy in record.policies if policy.resource not in implied]
     has_rule = any(policy.addresses or policy.fallback or not policy.allow for policy in rules)
-    return has_rule or record.disabled or bool(record.quotas)
+    return has_rule or record.disabled or bool(record.all_quotas)
 
 
 def _allowed(acl: AclInfo | None) -> set[tuple[str, str]]:
@@ -778,8 +779,10 @@ async def put_account(
             subject = {"subject": f"User:{user.username}", "verbatim": "true"}
             body = replace(acl, policies=policies).to_json()
             await session.request(broker, RequestCode.AUTH_CREATE_ACL, subject, body)
-        if quotas:
-            await _put_quotas(session, broker, user.username or "", quotas)
+        for is_later in False, True:  # a broker below feature level 8 still gets the others
+            part = {quota: limit for quota, limit in (quotas or {}).items() if (quota in LEVEL_8_QUOTAS) is is_later}
+            if part:
+                await _put_quotas(session, broker, user.username or "", part)
     except BrokerError:
         await session.request(broker, RequestCode.AUTH_DELETE_USER, named)
         raise

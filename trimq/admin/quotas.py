@@ -24,7 +24,7 @@ class QuotaUse:
     quota: str
     limit: int | None
     used: int | None
-    """None for the connections and rates of an account without quotas, which are not measured."""
+    """None if it is not measured: the connections and rates of an account without quotas, or unlimited kept bytes."""
     refused: int
     """The number of requests that the leader has refused for this quota since it started."""
 
@@ -36,8 +36,9 @@ class QuotaAdmin(AdminBase):
         """Change some of an account's quotas. None removes one.
 
         `topics`, `queues`, `groups`, `subscriptions`, `lite_subscriptions` and `schedules` limit what the account
-        creates in each replica group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each
-        broker.
+        creates in each replica group, `kept_bytes` the unfinished messages that its topics keep until done there, and
+        `idempotency_keys` its remembered keys. `connections`, `send_rate` and `read_rate`, in bytes per second, apply
+        on each broker.
         """
         try:
             check_quotas(limits)

@@ -116,7 +116,7 @@ async def _read(mq: trimq.Client) -> dict[str, _Account]:
                 userStatus=listed.userStatus,
             )
             acl = await acl_of(session, group.name, name)
-            first_user, first_acl, _ = accounts.setdefault(name, (user, acl, record.quotas if record else {}))
+            first_user, first_acl, _ = accounts.setdefault(name, (user, acl, record.all_quotas if record else {}))
             if first_user != user or _policies(first_acl) != _policies(acl):
                 raise BadRequest(
                     f"account {name} differs between the source's brokers",

@@ -975,8 +975,9 @@ class Admin:
         """Change some of an account's quotas. None removes one.
 
         `topics`, `queues`, `groups`, `subscriptions`, `lite_subscriptions` and `schedules` limit what the account
-        creates in each replica group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each
-        broker.
+        creates in each replica group, `kept_bytes` the unfinished messages that its topics keep until done there, and
+        `idempotency_keys` its remembered keys. `connections`, `send_rate` and `read_rate`, in bytes per second, apply
+        on each broker.
         """
         return self._portal.call(partial(self._inner.set_quotas, name, limits), timeout)
 

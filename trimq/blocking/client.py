@@ -714,6 +714,11 @@ class Received:
         return self._inner.idempotency_key
 
     @property
+    def require_same_body(self) -> bool:
+        """Raise `BadRequest` if this repeats an idempotency key, unless the broker confirms that the body is the same."""
+        return self._inner.require_same_body
+
+    @property
     def content_type(self) -> str | None:
         """The body's media type, or None if the sender set none. Objects are sent as `application/json`."""
         return self._inner.content_type

@@ -12,7 +12,7 @@ from trimq.admin.api import Admin
 from trimq.cli.admin.common import with_admin
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.typed_values import ConfigError, integer, plain
-from trimq.wire.body.quotas import LIMIT_MAX, RATES, Quota
+from trimq.wire.body.quotas import IN_BYTES, LIMIT_MAX, RATES, Quota
 
 __all__ = ["quota"]
 
@@ -23,6 +23,8 @@ _HELP = {
     Quota.SUBSCRIPTIONS: "Subscriptions of a group to a topic or pattern.",
     Quota.LITE_SUBSCRIPTIONS: "Subscriptions of its clients to lite topics.",
     Quota.SCHEDULES: "Cron schedules.",
+    Quota.KEPT_BYTES: "Unfinished messages that its topics keep until done.",
+    Quota.IDEMPOTENCY_KEYS: "Idempotency keys that are remembered for it.",
     Quota.CONNECTIONS: "Connections to each broker.",
     Quota.SEND_RATE: "Bytes per second sent to each broker.",
     Quota.READ_RATE: "Bytes per second read from each broker.",
@@ -35,7 +37,7 @@ def _option(name: str) -> str:
 
 def _quota_options(command: Callable[..., Any]) -> Callable[..., Any]:  # Any: a Click callback
     for name, text in reversed(_HELP.items()):
-        command = click.option(_option(name), metavar="SIZE" if name in RATES else "N", help=text)(command)
+        command = click.option(_option(name), metavar="SIZE" if name in IN_BYTES else "N", help=text)(command)
     return command
 
 
@@ -43,11 +45,12 @@ def _limit(name: str, text: str) -> int | None:
     if plain(text).lower() == "off":
         return None
     try:
-        if name in RATES:
-            return int(integer(1, LIMIT_MAX, unit="bytes").parse(_option(name), text.removesuffix("/s")))
+        if name in IN_BYTES:
+            size = text.removesuffix("/s") if name in RATES else text
+            return int(integer(1, LIMIT_MAX, unit="bytes").parse(_option(name), size))
         return int(integer(0, LIMIT_MAX).parse(_option(name), text))
     except ConfigError:
-        expected = "a size such as 5MiB" if name in RATES else "a whole number"
+        expected = "a size such as 5MiB" if name in IN_BYTES else "a whole number"
         fail(f"{_option(name)} must be {expected}, or off, got {text!r}", 2)
 
 

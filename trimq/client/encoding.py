@@ -101,6 +101,8 @@ def prepare(
     """
     if message.idempotency_key is not None and not once:
         raise BadRequest("a one-way send, transaction, request or schedule cannot have an idempotency key")
+    if message.require_same_body and message.idempotency_key is None:
+        raise BadRequest("require_same_body needs an idempotency_key on the same message", advice="")
     body = message.body
     if not isinstance(body, bytes):
         raise BadRequest(

@@ -189,6 +189,11 @@ class Receipt:
     """The `ip:port` of the broker that responded."""
     recall_handle: str = ""
     """The handle that `Producer.recall` uses to cancel a message that was sent with `delay` or `at`."""
+    body_differs: bool | None = None
+    """For the repeat of an idempotency key, whether its body differs from the one that is stored.
+
+    None for other sends, and if the broker cannot tell. A batch or an atomic send is compared as a whole.
+    """
 
 
 class BodyReader:
@@ -250,6 +255,7 @@ class MessageFields(TypedDict, total=False):
     id: str
     flag: int
     idempotency_key: str | None
+    require_same_body: bool
     content_type: str | None
 
 
@@ -296,6 +302,8 @@ class Message(BodyReader):
     """RocketMQ's 32-bit application flag, which is passed through unchanged."""
     idempotency_key: str | None = None
     """Within the topic's window, a later send with this key stores nothing, and returns the first one's receipt."""
+    require_same_body: bool = False
+    """Raise `BadRequest` if this repeats an idempotency key, unless the broker confirms that the body is the same."""
     _sent_to: Queue | None = field(default=None, init=False, repr=False, compare=False)
     """The queue to which the message was first transmitted. Set by the producer."""
     _sent_through: str = field(default="", init=False, repr=False, compare=False)

@@ -21,9 +21,11 @@ from trimq.client.partitioner import Partitioner, Partitioners, queue_key
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, group_is_down
+from trimq.logs import library_log
 from trimq.message.keys import COMPACTED_FLAG, pick_by_key
 from trimq.message.names import LOGICAL_GROUP
-from trimq.wire.body.once import KEY_MAX, Placement, StoredOnce
+from trimq.message.sysflag import COMPRESSED
+from trimq.wire.body.once import BODIES, DIFFERENT, KEY_MAX, SAME, Placement, StoredOnce, digest_of_bodies
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.send import OnceHeader
@@ -31,9 +33,12 @@ from trimq.wire.reasons import Reason, reason_of, rejects_message
 
 __all__ = ["OnceSender", "check_key", "idempotency_key_of"]
 
+log = library_log(__name__)
+
 RETURN_WAIT_S = 0.2
 """How long a stored message's receipt may wait for the route of a replica group that has returned."""
 
+_DIFFERS = {SAME: False, DIFFERENT: True}
 _STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.READ_ONLY)
 
 
@@ -84,14 +89,25 @@ class OnceSender:
             response = response or await self._request(outgoing, queue, deadline, is_batch=is_batch)
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
+        rows, differs = StoredOnce.from_json(response.body).rows, _DIFFERS.get(response.ext.get(BODIES, ""))
+        _check_bodies(outgoing, rows[0].id, differs)
         receipts = []
-        for row in StoredOnce.from_json(response.body).rows:
+        for row in rows:
             self._instance.routes.stored(row.topic, row.group)
             stored_in = Queue(row.topic, row.group, row.queue)
             leader = self._instance.routes.group(self._instance.routes.owner(stored_in)).leader or ""
             receipts.append(
                 Receipt(
-                    row.id, stored_in, row.offset, status, is_duplicate, at, row.offset_id, leader, row.recall_handle
+                    row.id,
+                    stored_in,
+                    row.offset,
+                    status,
+                    is_duplicate,
+                    at,
+                    row.offset_id,
+                    leader,
+                    row.recall_handle,
+                    differs if is_duplicate else None,
                 )
             )
         return receipts
@@ -126,6 +142,8 @@ class OnceSender:
         self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool
     ) -> Command:
         head, backoff = outgoing[0].message, Backoff(self._instance.rng)
+        is_compressed = any(each.sys_flag & COMPRESSED for each in outgoing)
+        bodies = digest_of_bodies(each.message.body for each in outgoing) if is_compressed else ""
         while True:
             partitioner = await self._partitioners.find(head.topic)
             if partitioner.unknown and partitioner.provisional_until:  # the request would create the topic
@@ -141,6 +159,7 @@ class OnceSender:
                 born_timestamp=self._instance.clock.wall_ms(),
                 key=head.idempotency_key or "",
                 placement=placement.checksum,
+                bodies=bodies,
             )
             body = atomic_body(zip([first, *queues], outgoing, strict=True))
             try:
@@ -214,6 +233,26 @@ class OnceSender:
                 raise SendUnknown(text, id=head.id, reason=error.reason) from error
             advice = "nothing was stored: send it again, with the same idempotency key, order key and queue"
             raise NotStored(text, advice=advice, reason=error.reason) from error
+
+
+def _check_bodies(outgoing: Sequence[Outgoing], stored_id: str, differs: bool | None) -> None:
+    """Log or raise for the broker's comparison of a send with the first one that had its key."""
+    head, is_required = outgoing[0].message, any(each.message.require_same_body for each in outgoing)
+    if differs is False or (differs is None and not is_required):
+        return
+    facts = {"topic": head.topic, "key": head.idempotency_key, "id": head.id, "stored_id": stored_id}
+    repeat = f"the idempotency key {head.idempotency_key!r} of topic {head.topic} was first sent as message {stored_id}"
+    if differs and is_required:
+        advice = "nothing was stored: give each different message its own key"
+        raise BadRequest(f"{repeat}, with another body", advice=advice, reason=Reason.BODY_DIFFERS)
+    if differs:
+        log.warning("an idempotency key is repeated with another body, which is not stored", extra=facts)
+    elif stored_id == head.id:
+        log.warning("the broker cannot compare bodies below feature level 8, so a repeat will be refused", extra=facts)
+    else:
+        advice = "nothing was stored: require_same_body needs keys that were first sent at feature level 8"
+        text = f"{repeat}, and the broker cannot compare the bodies"
+        raise BadRequest(text, advice=advice, reason=Reason.BODY_UNKNOWN)
 
 
 def _error_of(response: Command, group: str, message: Message) -> TrimqError:

@@ -51,7 +51,7 @@ from trimq.wire.body.catalog import (
 )
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.pop import POP, PULL, SetRequestModeRequest
-from trimq.wire.body.quotas import check_quotas
+from trimq.wire.body.quotas import LEVEL_8_QUOTAS, check_quotas
 from trimq.wire.body.subscriptions import SubscriptionRecord
 from trimq.wire.codes import ResponseCode
 from trimq.wire.signature import check_name, check_secret
@@ -325,7 +325,8 @@ def _record(account: Account) -> AccountRecord:
         admin=account.admin,
         disabled=account.disabled,
         policies=[msgspec.convert(each, PolicyRecord, from_attributes=True) for each in account.policies],
-        quotas=dict(account.quotas),
+        quotas={quota: limit for quota, limit in account.quotas if quota not in LEVEL_8_QUOTAS},
+        laterQuotas={quota: limit for quota, limit in account.quotas if quota in LEVEL_8_QUOTAS},
     )
 
 
@@ -345,14 +346,14 @@ def _account(entry: CatalogEntry) -> Account:
     try:
         if not 1 <= len(record.secrets) <= 2:
             raise ValueError("an account must have one or two secrets")
-        check_quotas(record.quotas)
+        check_quotas(record.all_quotas)
         return Account(
             check_name(entry.name),
             tuple(Secret(check_secret(text), since_ms) for text, since_ms in record.secrets),
             record.admin,
             record.disabled,
             tuple(Policy(**msgspec.structs.asdict(each)).check() for each in record.policies),
-            tuple(sorted(record.quotas.items())),
+            tuple(sorted(record.all_quotas.items())),
         )
     except ValueError as error:
         raise _bad(f"account {entry.name[:64]!r}: {error}") from None

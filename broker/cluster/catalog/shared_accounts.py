@@ -14,16 +14,19 @@ from msgspec import structs
 from broker.accounts import Account, Policy, Secret
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.catalog_versions import VERSIONS, Fields, Version, changed_fields, digest_of
-from broker.metadata.ops import LEVEL_7, Op
+from broker.metadata.ops import LEVEL_7, LEVEL_8, Op
 from broker.metadata.tables import Tables
 from broker.server.request import Refused
 from trimq.wire.body.catalog import ACCOUNT
+from trimq.wire.body.quotas import LEVEL_8_QUOTAS
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["adoption_ops", "copy_ops", "export", "is_outdated", "require_admin_remains", "rule_fields", "version_op"]
 
 _RULE = "rule "
 _QUOTA = "quota "
+_LATER_QUOTA = "limit "
+"""The prefix for the quotas of level 8. Release 0.4 would store every field that has the other."""
 
 
 def version_op(tables: Tables, name: str, account: Account | None, withdrawn: Collection[str] = ()) -> Op:
@@ -114,9 +117,11 @@ def _own(tables: Tables, name: str) -> tuple[Version, Fields | None]:
 
 def _merged(tables: Tables, name: str, version: Version, fields: Fields | None) -> tuple[Version, Fields | None]:
     known, own = _own(tables, name)
-    if fields is not None and tables.settings.feature_level < LEVEL_7:  # quotas wait, and hold up nothing else
-        fields = {field: value for field, value in fields.items() if not field.startswith(_QUOTA)}
-        stamps = {field: stamp for field, stamp in version.stamps.items() if not field.startswith(_QUOTA)}
+    level = tables.settings.feature_level
+    if fields is not None and level < LEVEL_8:  # quotas wait for their level, and hold up nothing else
+        waiting = (_QUOTA, _LATER_QUOTA) if level < LEVEL_7 else _LATER_QUOTA
+        fields = {field: value for field, value in fields.items() if not field.startswith(waiting)}
+        stamps = {field: stamp for field, stamp in version.stamps.items() if not field.startswith(waiting)}
         version = structs.replace(version, stamps=stamps)
     if version.supersedes(known):
         if version.generation % 2 == 0:
@@ -135,7 +140,10 @@ def _fields(account: Account) -> Fields:
     }
     for policy in account.policies:
         fields |= dict.fromkeys(rule_fields(policy), 1)
-    return fields | {_QUOTA + quota: limit for quota, limit in account.quotas}
+    for quota, limit in account.quotas:
+        prefix = _LATER_QUOTA if quota in LEVEL_8_QUOTAS else _QUOTA
+        fields[prefix + quota] = limit
+    return fields
 
 
 def _account(name: str, fields: Fields, known: Account | None, now_ms: int) -> Account:
@@ -150,6 +158,7 @@ def _account(name: str, fields: Fields, known: Account | None, now_ms: int) -> A
     ]
     kept = {secret.text: secret for secret in known.secrets} if known is not None else {}
     secrets = [kept.get(text) or Secret(text, now_ms) for text in json.loads(str(fields["secrets"]))]
-    quotas = sorted((field.removeprefix(_QUOTA), int(fields[field])) for field in fields if field.startswith(_QUOTA))
+    limits = [field for field in fields if field.startswith((_QUOTA, _LATER_QUOTA))]
+    quotas = sorted((field.partition(" ")[2], int(fields[field])) for field in limits)
     admin, disabled = bool(fields["admin"]), bool(fields["disabled"])
     return Account(name, tuple(secrets), admin, disabled, tuple(policies), tuple(quotas))

@@ -238,7 +238,9 @@ class Placements(Component):
                 if not self._keys.is_loaded:
                     raise _unavailable("the new leader is still counting them")
                 if self._keys.get(self._topic(topic.tid).tid, digest) is None:
-                    self._admission.put_ops([self._keys.remember(topic.tid, digest, rows, left_ms, is_copy=True)])
+                    bodies = page.bodies.get(digest, "")
+                    copy = self._keys.remember(topic.tid, digest, rows, left_ms, bodies=bodies, is_copy=True)
+                    self._admission.put_ops([copy])
             if not (start := page.next):
                 return
 
@@ -337,15 +339,17 @@ class Placements(Component):
         if (stored := self._listings.get(listing)) is None:
             raise _unavailable("the leader changed during the hand-over")
         keys, at, size = [], header.start, 0
+        bodies = {}
         while at < len(stored) and size < PAGE_ROWS:
             place = KEYS.decode_key(stored[at])
             if (key := rows.get(KEYS, place)) is not None:
                 keys.append((place[1], self._keys.left_ms(key), key.rows))
+                bodies[place[1]] = key.bodies
                 size += len(key.rows)
             at += 1
         if at >= len(stored):
             del self._listings[listing]
-        return KeyPage(keys=tuple(keys), next=at if at < len(stored) else 0)
+        return KeyPage(keys=tuple(keys), bodies=bodies, next=at if at < len(stored) else 0)
 
     def _topic_removed(self, tid: int) -> None:
         self._checks.pop(tid, None)

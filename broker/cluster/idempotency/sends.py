@@ -7,6 +7,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
+from broker.accounts import Account
 from broker.auth import rights
 from broker.cluster.idempotency.keys import Keys, StillCounting
 from broker.cluster.idempotency.placement import Placements
@@ -28,9 +29,19 @@ from broker.server.routes import Needs, hot_route
 from trimq.errors import ProtocolError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
+from trimq.message.sysflag import COMPRESSED
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import decode_atomic
-from trimq.wire.body.once import KEY_MAX, StoredOnce, StoredRow
+from trimq.wire.body.once import (
+    BODIES,
+    DIFFERENT,
+    DIGEST_LENGTH,
+    KEY_MAX,
+    SAME,
+    StoredOnce,
+    StoredRow,
+    digest_of_bodies,
+)
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
 from trimq.wire.headers.send import OnceHeader
@@ -41,6 +52,7 @@ __all__ = ["OnceProcessor"]
 ID_MAX: Final = 128
 ROW_BYTES: Final = 1_024
 """Upper bound on one message's part of a key's op."""
+_DUPLICATE: Final = {"dup": "1"}
 _WAITING_IN: Final = (TIMER_TOPIC.encode(), DELAY_TOPIC.encode())
 _UNSUPPORTED: Final = (b"TRAN_MSG", b"TIMER_DEL_UNIQKEY")
 
@@ -73,12 +85,14 @@ class OnceProcessor(Component):
         if request.header.look_up:
             self._resends.add(partial(self._look_up, messages[0], response), response)
             return None
-        topic, digest = self._topic(messages[0]), _digest(request.header.key)
+        account, bodies = _account(), _bodies(request.header, messages)
+        topic, digest = self._topic(messages[0]), _digest(account, request.header.key)
         if (known := self._keys.get(topic.tid, digest)) is not None:
             self._counters.duplicates += len(known.rows)
+            frame = _frame(response, known.rows, _DUPLICATE | _compared(bodies, known.bodies))
             if self._admission.state.rows.get(KEYS, (topic.tid, digest)) == known:
-                return self._repeated(response, known.rows)
-            response.ok_frame, response.like_send = _frame(response, known.rows, is_duplicate=True), True
+                return self._repeated(response, known.rows, frame)
+            response.ok_frame, response.like_send = frame, True
             self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
             return None
         correction = self._placements.correction(topic, request.header.placement, messages[0].queue_id)
@@ -86,7 +100,7 @@ class OnceProcessor(Component):
             code = ResponseCode.NOT_LEADER_FOR_QUEUE
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
         try:
-            self._store(topic, digest, messages, response)
+            self._store(topic, digest, messages, response, account, bodies)
         except StillCounting:
             raise
         except Refused as refused:
@@ -107,11 +121,12 @@ class OnceProcessor(Component):
             elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
                 continue
             rows = [self._row(message.topic, message, place)]
-        response.send(self._repeated(response, rows) if rows else _frame(response, rows, is_duplicate=False))
+        frame = _frame(response, rows, _DUPLICATE if rows else {})
+        response.send(self._repeated(response, rows, frame) if rows else frame)
 
-    def _repeated(self, response: Response, rows: Sequence[StoredRow]) -> bytes:
+    def _repeated(self, response: Response, rows: Sequence[StoredRow], frame: bytes) -> bytes:
         _, position = parse_offset_message_id(rows[-1].offset_id)
-        return self._admission.leader_term.repeated_frame(position, response, _frame(response, rows, is_duplicate=True))
+        return self._admission.leader_term.repeated_frame(position, response, frame)
 
     def _topic(self, message: PutMessage) -> Topic:
         """Return the topic that the key belongs to. Create it as a send would."""
@@ -120,18 +135,27 @@ class OnceProcessor(Component):
         self._pipeline.validate(ONCE, message)
         return self._admission.ensure_topic(message.topic)
 
-    def _store(self, topic: Topic, digest: str, messages: list[PutMessage], response: Response) -> None:
+    def _store(
+        self,
+        topic: Topic,
+        digest: str,
+        messages: list[PutMessage],
+        response: Response,
+        account: Account | None,
+        bodies: str,
+    ) -> None:
         kind, topics = ONCE if len(messages) == 1 else ATOMIC, [message.topic for message in messages]
         for message in messages:
             self._pipeline.validate(kind, message)
-        self._keys.require_room(topic, len(messages))
+        self._keys.require_room(topic, len(messages), account)
         for message in messages:
             self._pipeline.prepare(kind, message)
 
         def conclude(places: Sequence[Placed]) -> tuple[Op, bytes]:
             rows = list(map(self._row, topics, messages, places))
-            op = self._keys.remember(topic.tid, digest, rows, window_ms(topic.attributes))
-            return op, _frame(response, rows, is_duplicate=False)
+            payer = "" if account is None else account.name
+            op = self._keys.remember(topic.tid, digest, rows, window_ms(topic.attributes), bodies=bodies, account=payer)
+            return op, _frame(response, rows, _compared(bodies, bodies) if self._keys.keeps_bodies else {})
 
         self._admission.sends.put_concluded(messages, response, conclude, ROW_BYTES * len(messages))
         for name, message in zip(topics, messages, strict=True):
@@ -154,6 +178,8 @@ def _decode(request: TypedRequest[OnceHeader], reply: ReplyTo) -> list[PutMessag
     header, host = request.header, born_host(reply.peer)
     if not 0 < len(header.key) <= KEY_MAX:
         raise illegal(f"an idempotency key must have 1 to {KEY_MAX} characters")
+    if len(header.bodies) not in (0, DIGEST_LENGTH):
+        raise illegal(f"the digest of the bodies must have {DIGEST_LENGTH} characters")
     try:
         rows = decode_atomic(request.body)
     except ProtocolError as error:
@@ -177,14 +203,29 @@ def _id_of(message: PutMessage) -> bytes:
     return properties.get(message.properties, b"UNIQ_KEY") or b""
 
 
-def _digest(key: str) -> str:
-    """Return the name of a key of the current request's account."""
+def _account() -> Account | None:
     payer = current_payer()
-    account = None if payer is None else payer.account()
+    return None if payer is None else payer.account()
+
+
+def _bodies(header: OnceHeader, messages: Sequence[PutMessage]) -> str:
+    """Return the digest of a request's bodies, or "" if a client of release 0.4 has compressed one."""
+    if any(message.sys_flag & COMPRESSED for message in messages):
+        return header.bodies
+    return digest_of_bodies(message.body for message in messages)
+
+
+def _compared(sent: str, stored: str) -> dict[str, str]:
+    if not sent or not stored:
+        return {}
+    return {BODIES: SAME if sent == stored else DIFFERENT}
+
+
+def _digest(account: Account | None, key: str) -> str:
+    """Return the name of an account's key."""
     owner = b"" if account is None else account.name.encode()
     return blake2b(b"%d %b %b" % (len(owner), owner, key.encode(errors="surrogatepass")), digest_size=16).hexdigest()
 
 
-def _frame(response: Response, rows: Sequence[StoredRow], *, is_duplicate: bool) -> bytes:
-    ext = {"dup": "1"} if is_duplicate else {}
+def _frame(response: Response, rows: Sequence[StoredRow], ext: dict[str, str]) -> bytes:
     return encode_response(response.opaque, response.serialize, 0, ext, "", StoredOnce(rows=tuple(rows)).to_json())

@@ -69,7 +69,14 @@ class Server:
             spend_credit=Compaction(state, roomy, admission, None, clock, self.counters).spend,
         )
         self._single = SendProcessor(admission, self.counters, pipeline, lambda *_: None)
-        self.plain = PlainSends(admission.sends, self.config, pipeline.idle, pipeline.defer_all, self.counters.took)
+        self.plain = PlainSends(
+            admission.sends,
+            self.config,
+            pipeline.idle,
+            lambda: pipeline.over_quota,
+            pipeline.defer_all,
+            self.counters.took,
+        )
         self._take = self.plain.take if runs else None
         self.batches = 0
         plain_batch = admission.sends.plain_batch

@@ -74,8 +74,8 @@ function list(data) {
 }
 
 function quotaTable(quotas) {
-  const names = { topics: t('Topics'), queues: t('Queues'), groups: t('Consumer groups'), subscriptions: t('Subscriptions'), lite_subscriptions: t('Lite subscriptions'), schedules: t('Schedules'), connections: t('Connections'), send_rate: t('Sent per second'), read_rate: t('Read per second') };
-  const format = (use) => (use.quota.endsWith('_rate') ? size : number);
+  const names = { topics: t('Topics'), queues: t('Queues'), groups: t('Consumer groups'), subscriptions: t('Subscriptions'), lite_subscriptions: t('Lite subscriptions'), schedules: t('Schedules'), kept_bytes: t('Kept until done'), idempotency_keys: t('Idempotency keys'), connections: t('Connections'), send_rate: t('Sent per second'), read_rate: t('Read per second') };
+  const format = (use) => (/_(rate|bytes)$/.test(use.quota) ? size : number);
   const used = (use) => (use.limit ? measure(Math.min(use.used, use.limit), use.limit, format(use)(use.used), use.used >= 0.9 * use.limit ? 'warn' : '') : optional(use.used, format(use)));
   return table(t('Quotas'), [
     [t('Quota'), (use) => names[use.quota] ?? use.quota],

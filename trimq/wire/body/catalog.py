@@ -111,6 +111,12 @@ class AccountRecord(Body, frozen=True, kw_only=True):
     disabled: bool = False
     policies: list[PolicyRecord] = []
     quotas: dict[str, I64] = {}
+    laterQuotas: dict[str, I64] = {}
+    """Those of feature level 8. Release 0.4 would refuse the account if they were among the others."""
+
+    @property
+    def all_quotas(self) -> dict[str, int]:
+        return self.quotas | self.laterQuotas
 
 
 def scope(broker: str | None, value: str = "true") -> dict[str, str]:

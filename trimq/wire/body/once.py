@@ -6,19 +6,51 @@ topic's `Placement`.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from hashlib import sha256
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from msgspec import field
+
 from trimq.wire.body.base import Body
 
-__all__ = ["KEY_MAX", "WINDOW", "WINDOW_DEFAULT_MS", "WINDOW_MAX_MS", "KeyPage", "Placement", "StoredOnce", "StoredRow"]
+__all__ = [
+    "BODIES",
+    "DIFFERENT",
+    "DIGEST_LENGTH",
+    "KEY_MAX",
+    "SAME",
+    "WINDOW",
+    "WINDOW_DEFAULT_MS",
+    "WINDOW_MAX_MS",
+    "KeyPage",
+    "Placement",
+    "StoredOnce",
+    "StoredRow",
+    "digest_of_bodies",
+]
 
 KEY_MAX: Final = 256
 """The longest key, in characters."""
+DIGEST_LENGTH: Final = 16
 WINDOW: Final = "idempotency.window"
 """The topic attribute for how long a key is remembered."""
 WINDOW_DEFAULT_MS: Final = 600_000
 WINDOW_MAX_MS: Final = 86_400_000
+BODIES: Final = "bodies"
+"""The field of a response that compares the request's bodies with the stored ones. It is absent if nobody can tell."""
+SAME: Final = "same"
+DIFFERENT: Final = "different"
+
+
+def digest_of_bodies(bodies: Iterable[bytes | memoryview]) -> str:
+    """Return what a broker remembers of the uncompressed bodies of a send, to compare a repeat with it."""
+    digest = sha256()
+    for body in bodies:
+        digest.update(len(body).to_bytes(4))
+        digest.update(body)
+    return digest.hexdigest()[:DIGEST_LENGTH]
 
 
 class Placement(Body, frozen=True, kw_only=True):
@@ -68,5 +100,7 @@ class KeyPage(Body, frozen=True, kw_only=True):
 
     keys: tuple[tuple[str, int, tuple[StoredRow, ...]], ...] = ()
     """Each key's digest, the milliseconds for which it is still remembered, and its receipts."""
+    bodies: dict[str, str] = field(default_factory=dict)
+    """By a key's digest, that of its bodies."""
     next: int = 0
     """Where the next page starts, or 0 after the last."""

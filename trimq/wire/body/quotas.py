@@ -8,7 +8,7 @@ from typing import Final
 
 from trimq.wire.body.base import Body
 
-__all__ = ["LIMIT_MAX", "RATES", "Quota", "QuotaRow", "check_quotas"]
+__all__ = ["IN_BYTES", "LEVEL_8_QUOTAS", "LIMIT_MAX", "RATES", "Quota", "QuotaRow", "check_quotas"]
 
 LIMIT_MAX: Final = 1 << 53
 
@@ -22,6 +22,8 @@ class Quota(StrEnum):
     SUBSCRIPTIONS = "subscriptions"
     LITE_SUBSCRIPTIONS = "lite_subscriptions"
     SCHEDULES = "schedules"
+    KEPT_BYTES = "kept_bytes"
+    IDEMPOTENCY_KEYS = "idempotency_keys"
     CONNECTIONS = "connections"
     SEND_RATE = "send_rate"
     READ_RATE = "read_rate"
@@ -29,6 +31,9 @@ class Quota(StrEnum):
 
 RATES: Final = (Quota.SEND_RATE, Quota.READ_RATE)
 """The quotas in bytes per second."""
+IN_BYTES: Final = (*RATES, Quota.KEPT_BYTES)
+LEVEL_8_QUOTAS: Final = (Quota.KEPT_BYTES, Quota.IDEMPOTENCY_KEYS)
+"""The quotas that need feature level 8. A broker of release 0.4 fails if it is given an account with one."""
 
 
 class QuotaRow(Body, frozen=True, kw_only=True):
@@ -38,7 +43,7 @@ class QuotaRow(Body, frozen=True, kw_only=True):
     quota: str
     limit: int | None
     used: int | None
-    """None for the connections and rates of an account without quotas, which are not measured."""
+    """None if it is not measured: the connections and rates of an account without quotas, or unlimited kept bytes."""
     refused: int
     """The number of requests that this broker has refused for it."""
 
@@ -48,6 +53,6 @@ def check_quotas(limits: Mapping[str, int | None]) -> None:
     for name, limit in limits.items():
         if name not in list(Quota):
             raise ValueError(f"unknown quota {name[:40]!r}: use one of {', '.join(Quota)}")
-        least = int(name in (*RATES, Quota.CONNECTIONS))
+        least = int(name in (*IN_BYTES, Quota.CONNECTIONS))
         if limit is not None and not (type(limit) is int and least <= limit <= LIMIT_MAX):
             raise ValueError(f"the quota {name} must be an integer from {least} to 2**53, got {limit!r:.40}")

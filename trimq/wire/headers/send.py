@@ -230,6 +230,8 @@ class OnceHeader(Header, frozen=True, kw_only=True):
     key: str
     placement: I64
     """The checksum of the placement by which the key has selected the first message's queue."""
+    bodies: str = ""
+    """Their digest (`digest_of_bodies`) if any is compressed, because a broker does not decompress."""
     look_up: bool = False
     """Store nothing, and return the receipt of the message with the first one's id, if there is one."""
 
