@@ -335,6 +335,7 @@ class _Sender(Generic[P]):
         at: datetime | None = None,
         priority: int | None = None,
         idempotency_key: str | None = None,
+        require_same_body: bool | None = None,
         order_key: str | None = None,
         result: bool | None = None,
     ) -> Self:
@@ -345,6 +346,7 @@ class _Sender(Generic[P]):
             at: Run the job at this time.
             priority: From 0 up to, but not including, the task's `priorities`. Higher ones run first.
             idempotency_key: Within the topic's window, a second send with this key returns the first job.
+            require_same_body: Raise `BadRequest` instead, unless the first job had the same arguments.
             order_key: For an ordered task, the job starts after those with this key that were sent before it.
             result: False if nobody will ask for the result, which is then not stored.
         """
@@ -356,7 +358,7 @@ class _Sender(Generic[P]):
             )
         if order_key is not None and not self._task.settings.ordered:
             raise BadRequest(f"task {self._task.name} is not ordered", advice="declare it with @app.task(ordered=True)")
-        keys = {"idempotency_key": idempotency_key, "order_key": order_key}
+        keys = {"idempotency_key": idempotency_key, "require_same_body": require_same_body, "order_key": order_key}
         given = {"delay": delay, "at": at, "priority": priority, **keys}
         changed = copy(self)
         changed._fields = cast(MessageFields, self._fields | {name: it for name, it in given.items() if it is not None})
