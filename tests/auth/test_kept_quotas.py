@@ -1,6 +1,7 @@
 """The quotas on kept bytes and on idempotency keys."""
 
 import random
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -8,6 +9,7 @@ import trio
 
 from broker.admin.quotas import quota_metrics
 from tests.auth.helpers.quotas import RIGHTS, with_quotas
+from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SECRET
 from trimq import Message, Start
 from trimq.errors import Denied, TrimqError
@@ -189,3 +191,15 @@ async def test_they_are_refused_below_level_8(cluster, root, shop):
     for quota in "kept_bytes", "idempotency_keys":
         with pytest.raises(TrimqError, match=rf"\({quota}\) need feature level 8"):
             await root.admin.set_quotas("shop", {quota: 5})
+
+
+@with_quotas(replica_groups=2)
+async def test_they_reach_a_replica_group_that_was_down(cluster, root, shop):
+    limits = {"topics": 1, "kept_bytes": LIMIT, "idempotency_keys": 7}
+    await restart_with(cluster.sim, "broker-a")
+    with suppress(TrimqError):  # it is not confirmed everywhere
+        await root.admin.set_quotas("shop", limits)
+    await restart_with(cluster.sim, "broker-a", "broker-b")
+    await trio.sleep(60)
+    uses = [use for use in await root.admin.quotas("shop") if use.broker == "broker-b" and use.limit]
+    assert {use.quota: use.limit for use in uses} == limits
