@@ -346,7 +346,7 @@ class Wiring:
             admission.sends,
             config,
             producing.pipeline.idle,
-            lambda: producing.pipeline.over_quota,
+            producing.pipeline.over_quota,
             producing.pipeline.defer_all,
             counters.took,
         )

@@ -106,7 +106,8 @@ class KeptBytes(Component):
                 used[account] += await self._size(key, needs[key])
         room = {account: limit - used[account] for account, limit in limits.items()}
         self._used = used
-        self._pipeline.over_quota = {tid: account for tid, account in owners.items() if room[account] <= 0}
+        self._pipeline.over_quota.clear()
+        self._pipeline.over_quota.update({tid: account for tid, account in owners.items() if room[account] <= 0})
         self._measure_at = position + min((left for left in room.values() if left > 0), default=inf)
         self._applied(0, self._store.dispatched_end)
 
@@ -136,4 +137,4 @@ class KeptBytes(Component):
     @on_term_end
     def end_term(self) -> None:
         self._used, self._measure_at = {}, inf
-        self._pipeline.over_quota = {}
+        self._pipeline.over_quota.clear()

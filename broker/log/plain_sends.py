@@ -30,7 +30,7 @@ from broker.metadata.producers import (
     RUNS_MAX,
     SequenceResult,
 )
-from broker.metadata.topics import MULTI_TAG, Topic
+from broker.metadata.topics import MULTI_TAG
 from broker.replication.base import NotLeading, Overloaded
 from trimq.remoting.server import ReplyTo
 from trimq.wire.responses import send_response_fields
@@ -60,14 +60,13 @@ class PlainSends:
         sends: Sends,
         config: BrokerConfig,
         idle: Callable[[], bool],
-        over_quota: Callable[[], Container[int]],
+        over_quota: Container[int],
         defer: DeferAll,
         took: Callable[[int, int, str], None],
     ) -> None:
         """`idle` returns whether the produce pipeline has nothing to do for plain sends.
 
-        `over_quota` returns `Pipeline.over_quota`, and `defer` is `Pipeline.defer_all`. `took` counts messages and
-        bytes.
+        `over_quota` and `defer` are `Pipeline.over_quota` and `Pipeline.defer_all`. `took` counts messages and bytes.
         """
         self._sends = sends
         self._leader_term = sends.leader_term
@@ -128,7 +127,9 @@ class PlainSends:
         queues, tids, multi_tags = [], [], []
         for name in run.topics:
             info = term.view.topic(name)
-            queues.append(self._open_queues(info) if info is not None and (info.plain_sends or diverted) else 0)
+            if info is not None and info.tid in self._over_quota:
+                info = None  # the pipeline refuses it
+            queues.append(info.write_queues if info is not None and (info.plain_sends or diverted) else 0)
             tids.append(info.tid if info is not None else -1)
             multi_tags.append(info is not None and info.filter_type == MULTI_TAG)
         run.end_at_queues(queues)
@@ -170,14 +171,16 @@ class PlainSends:
 
     def _divert(self, term: Term, run: SendRun) -> list[PutMessage]:
         """Have the pipeline turn special sends into delayed or half messages. The run ends at the first failure."""
-        infos = map(term.view.topic, run.topics)
-        run.end_at_queues([self._open_queues(info) if info is not None and info.plain_sends else 0 for info in infos])
+        queues = []
+        for info in map(term.view.topic, run.topics):
+            if info is not None and info.plain_sends and info.tid not in self._over_quota:
+                queues.append(info.write_queues)
+            else:
+                queues.append(0)
+        run.end_at_queues(queues)
         messages, form = self._defer(run.specials()), run.serialize
         run.divert(messages, [send_response_fields(form, each.transaction_id, each.recall_handle) for each in messages])
         return messages
-
-    def _open_queues(self, topic: Topic) -> int:
-        return 0 if topic.tid in self._over_quota() else topic.write_queues
 
     def _next_numbers(self, term: Term, sequences: Sequence[Sequenced]) -> list[tuple[Sequenced, int]]:
         """Return (sequence, 1) for each send before the first that is not its producer's next."""

@@ -12,7 +12,7 @@ last step, which it runs through `Pipeline.defer_all` for delayed and half messa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -111,7 +111,7 @@ class Pipeline:
         self._before_store = before_store
         self._defer_message = defer
         self._spend_credit = spend_credit
-        self.over_quota: Mapping[int, str] = {}
+        self.over_quota: Final[dict[int, str]] = {}
         """The ids of the topics whose account has reached its quota of kept bytes, with its name."""
 
     def validate(self, entrance: RequestKind, message: PutMessage, batch: Elements = None) -> None:

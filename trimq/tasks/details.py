@@ -10,10 +10,9 @@ import zlib
 from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Iterable, Sequence
-from datetime import datetime, time
+from datetime import datetime, time, tzinfo
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
-from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -144,7 +143,9 @@ def _restore_items(items: Sequence[object], details: Items | None) -> Sequence[o
 
 
 @lru_cache(maxsize=1024)
-def _zone(name: str) -> ZoneInfo | None:
+def _zone(name: str) -> tzinfo | None:
+    from zoneinfo import ZoneInfo  # on first use, because it loads `sysconfig`
+
     try:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):

@@ -73,7 +73,7 @@ class Server:
             admission.sends,
             self.config,
             pipeline.idle,
-            lambda: pipeline.over_quota,
+            pipeline.over_quota,
             pipeline.defer_all,
             self.counters.took,
         )
