@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import count
@@ -59,6 +59,8 @@ class Retries:
         """The replica groups whose policy could not be refreshed."""
         self._watched: set[str] = set()  # membership only
         self._request_ids = count(instance.rng.getrandbits(60) + 1)
+        self.reporting: Callable[[Received, Failure], AbstractContextManager[None]] = lambda *_: nullcontext()
+        """Returns the block in which a dead letter is logged, for an error tracker."""
 
     def new_request_id(self) -> int:
         """Return the id for one outcome. The broker stores a repeated request once."""
@@ -141,11 +143,12 @@ class Retries:
                 raise
             await self._api.send_dead_letter(self._group, message, cause)
             response = SendBackResponse()
-        log.error(
-            "message dead-lettered",
-            extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
-            exc_info=exc_info_of(cause.error) if cause.error is not None and cause.traceback else None,
-        )
+        with self.reporting(message, cause):
+            log.error(
+                "message dead-lettered",
+                extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
+                exc_info=exc_info_of(cause.error) if cause.error is not None and cause.traceback else None,
+            )
         return response
 
     async def _send(
