@@ -72,14 +72,17 @@ from trimq.logs import library_log
 from trimq.message.allocation import AllocationStrategy
 from trimq.message.names import DLQ_PREFIX, check_topic
 from trimq.message.retry import RetryPolicy
+from trimq.outbox.database import Connection
 from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, prefix_of, settings_of
 from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dispatcher
 from trimq.tasks.hooks import Hook
+from trimq.tasks.integrations import django_wrappers, uses_django, with_sentry
+from trimq.tasks.log_filter import JobIdFilter
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
-from trimq.tasks.running import FromOtherThread, Run, in_loop_of, thread_calls
+from trimq.tasks.running import FromOtherThread, Run, in_loop_of, thread_calls, through_portal
 from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.slots import Slots
 from trimq.tasks.task import Definition, RelayedJobs
@@ -87,7 +90,18 @@ from trimq.tasks.task import Definition, RelayedJobs
 if TYPE_CHECKING:
     from trimq import blocking
 
-__all__ = ["App", "CallNext", "HandlerOptions", "Hook", "Job", "JobFailed", "Middleware", "Task", "injected"]
+__all__ = [
+    "App",
+    "CallNext",
+    "HandlerOptions",
+    "Hook",
+    "Job",
+    "JobFailed",
+    "JobIdFilter",
+    "Middleware",
+    "Task",
+    "injected",
+]
 
 log = library_log(__name__)
 
@@ -197,8 +211,8 @@ class App:
         """Stops the application, if it has the process to itself."""
         self._lost_threads: set[threading.Thread] = set()
         """The threads of jobs that have timed out, for as long as they run."""
-        self._hosted = False
-        """True while a test fixture runs the application."""
+        self._hosted: str | None = None
+        """While a test fixture runs the application, the address of its broker."""
 
     @property
     def mq(self) -> Client:
@@ -240,6 +254,11 @@ class App:
         return own + [run for run in reversed(self._runs) if not run.only_sends]
 
     async def _with_client(self, work: Callable[[Client], Awaitable[T]]) -> T:
+        if not self._runs and uses_django():  # it has no lifespan, and under WSGI an event loop for each request
+            from trimq import blocking
+
+            client = blocking.shared(self.namesrv, **self._connection)
+            return await through_portal(client._portal, partial(work, client._inner))
         if not self._runs:
             raise RuntimeError(
                 "the application is not running: use FastAPI(lifespan=app.sending) or `async with app.sending()`,"
@@ -452,14 +471,16 @@ class App:
             steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(client, steps))
-            host = Host(self._resources, self._middleware, self._hooks, workers, self._call_timed_job, self._on_exit)
+            middleware, hooks = django_wrappers()
+            middleware, hooks = middleware + self._middleware, hooks + self._hooks
+            host = Host(self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit)
             handlers: dict[str, tuple[CallNext, int]] = {}
             for name, group in self._groups.items():
                 filters = {topic: handler.filter for topic, handler in group.handlers.items()}
                 opening = (client.pop if group.pop else client.subscribe)(filters, group=name, **group.options)
                 consumer: PushConsumer | PopConsumer = await stack.enter_async_context(opening)
                 run.consumers.append(consumer)
-                handlers[name] = dispatcher(group, readers[name], run, host), group.concurrency
+                handlers[name] = with_sentry(consumer, dispatcher(group, readers[name], run, host)), group.concurrency
             for settings in (task.settings for task in self._tasks if task.has_results):
                 call, most = handlers[settings.group]
                 handlers[settings.group] = Slots(settings.topic, call, most, client.instance).run, most
@@ -492,15 +513,20 @@ class App:
             yield
 
     @asynccontextmanager
-    async def relay(self, database: str | os.PathLike[str]) -> AsyncIterator[Relay]:
+    async def relay(self, database: str | os.PathLike[str] | Connection) -> AsyncIterator[Relay]:
         """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does."""
-        async with nullcontext() if self._lasting_runs() else self.sending():
-            client = self._current_run().client
-            client.instance.loop.require_current()
+        here = [run for run in self._lasting_runs() if run.thread == threading.get_ident()]
+        async with nullcontext(here[0]) if here else self._connected(self._hosted, only_sends=True) as run:
+            client = run.client
             steps = [task.topic_in(client).declare for task in self._tasks]
             jobs = RelayedJobs(self._tasks, client)
-            async with _set_up(client, steps), running_relay(client, os.fspath(database), jobs) as relay:
-                yield relay
+            place = os.fspath(database) if isinstance(database, os.PathLike) else database
+            async with _set_up(client, steps), running_relay(client, place, jobs) as relay:
+                run.relays.append(relay)
+                try:
+                    yield relay
+                finally:
+                    run.relays.remove(relay)
 
     @asynccontextmanager
     async def _handling(

@@ -134,6 +134,7 @@ main = LazyGroup(
             "send": CommandEntry("trimq.cli.send:command", "Send messages from arguments, files or standard input."),
             "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they arrive."),
             "run": CommandEntry("trimq.cli.run:command", "Run a Python application's message handlers."),
+            "relay": CommandEntry("trimq.cli.relay:command", "Send the messages in a database's outbox."),
         },
         "Manage": {
             "job": CommandEntry("trimq.cli.nouns.job:command", "Jobs: states, tracebacks, retry, cancel."),

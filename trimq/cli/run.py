@@ -7,9 +7,11 @@ import math
 import os
 import sys
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -24,7 +26,7 @@ from trimq.typed_values import address
 if TYPE_CHECKING:
     from trimq.app import App
 
-__all__ = ["command", "load_app"]
+__all__ = ["command", "configure", "failing_plainly", "http_option", "load_app"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,14 @@ def _listen_address(_: click.Context, __: click.Parameter, value: str | None) ->
         raise click.BadParameter(f"expected PORT or HOST:PORT, such as 0.0.0.0:8976, got {value!r}") from None
 
 
+http_option = click.option(
+    "--http",
+    metavar="[HOST:]PORT",
+    callback=_listen_address,
+    help="Serve /livez, /readyz and /metrics. HOST defaults to 127.0.0.1.",
+)
+
+
 @click.command("run")
 @click.argument("target", metavar="MODULE:APP")
 @click.option("-n", "--namesrv", metavar="HOST:PORT", help="Name server. Overrides the App's address.")
@@ -60,12 +70,7 @@ def _listen_address(_: click.Context, __: click.Parameter, value: str | None) ->
 @click.option(
     "--loop", type=click.Choice(["asyncio", "trio"]), default="asyncio", show_default=True, help="Event loop."
 )
-@click.option(
-    "--http",
-    metavar="[HOST:]PORT",
-    callback=_listen_address,
-    help="Serve /livez, /readyz and /metrics. HOST defaults to 127.0.0.1.",
-)
+@http_option
 @click.option(
     "--log-level",
     type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"], case_sensitive=False),
@@ -151,13 +156,10 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
 
     try:
         app = load_app(target)
-        try:
-            _configure(app, options)
+        with failing_plainly():
+            configure(app, options.namesrv, options.context)
+            _apply(app, options)
             app._run(options.loop, stop, started.set, reporter, closed)
-        except (TrimqError, ExceptionGroup) as error:
-            if not isinstance(cause := first_cause(error), TrimqError):
-                raise
-            fail(" ".join(str(cause).split()))
     except (Exception, SystemExit) as error:
         if report is None or started.is_set():
             raise
@@ -169,24 +171,38 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
             reporter.write()
 
 
-def _configure(app: App, options: _WorkerOptions) -> None:
+@contextmanager
+def failing_plainly() -> Iterator[None]:
+    """Exit with one line for an error of trimq's. Others keep their traceback."""
+    try:
+        yield
+    except (TrimqError, ExceptionGroup) as error:
+        if not isinstance(cause := first_cause(error), TrimqError):
+            raise
+        fail(" ".join(str(cause).split()))
+
+
+def configure(app: App, namesrv: str | None, context: str | None) -> None:
+    """Choose the application's connection, and set up logging unless it has."""
     from trimq.cli.connection import resolve
     from trimq.cli.contexts_file import Contexts
     from trimq.logs import setup
 
-    namesrv = options.namesrv
-    if namesrv is None and options.context is None and app.namesrv:
+    if namesrv is None and context is None and app.namesrv:
         namesrv = app.namesrv if isinstance(app.namesrv, str) else ";".join(app.namesrv)
-    connection = resolve(namesrv, options.context, os.environ, Contexts.load())
+    connection = resolve(namesrv, context, os.environ, Contexts.load())
     app.namesrv = connection.namesrv
     os.environ.update(connection.exports, NAMESRV_ADDR=connection.namesrv)  # for the handlers' own clients
+    if not logging.getLogger().handlers:
+        setup(logging.INFO)
+        logging.getLogger("trimq").setLevel(logging.WARNING)
+
+
+def _apply(app: App, options: _WorkerOptions) -> None:
     if options.shutdown_timeout is not None:
         if math.isnan(options.shutdown_timeout):  # click's range lets it pass
             fail("--shutdown-timeout must be a number of seconds", 2)
         app._shutdown_timeout = options.shutdown_timeout
-    if not logging.getLogger().handlers:
-        setup(logging.INFO)
-        logging.getLogger("trimq").setLevel(logging.WARNING)
     for name in (None, "trimq") if options.log_level else ():
         logging.getLogger(name).setLevel(options.log_level or "")
 
@@ -207,7 +223,19 @@ def _stop_at_end_of_input(pipe: int, stop: threading.Event) -> None:
     stop.set()
 
 
-def load_app(target: str) -> App:
+def _set_up_django() -> None:
+    """Set Django up if the project has trimq's app, which then imports its tasks."""
+    if not (os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django")):
+        return
+    import django
+    from django.apps import apps
+    from django.conf import settings
+
+    if not apps.ready and any(name.startswith("trimq.django") for name in settings.INSTALLED_APPS):
+        django.setup()
+
+
+def load_app(target: str, *, needs_handlers: bool = True) -> App:
     """Import `MODULE:APP` from the current directory, or exit with the reason."""
     from trimq.app import App
 
@@ -227,6 +255,10 @@ def load_app(target: str) -> App:
     if not isinstance(app, App):
         found = [f"{name}:{each}" for each, value in vars(module).items() if isinstance(value, App)]
         fail(f"{name}:{attribute} is not a trimq.app.App" + (f"; did you mean {found[0]}?" if found else ""), 2)
-    if not app._groups:
-        fail(f"{name}:{attribute} has no handlers; declare one with @{attribute}.task or @{attribute}.on", 2)
+    _set_up_django()  # only now, because the module may name the settings
+    if needs_handlers and not app._groups:
+        advice = f"declare one with @{attribute}.task or @{attribute}.on"
+        if Path("manage.py").exists():
+            advice += ', set DJANGO_SETTINGS_MODULE, and add "trimq.django" to INSTALLED_APPS'
+        fail(f"{name}:{attribute} has no handlers; {advice}", 2)
     return app

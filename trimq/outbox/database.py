@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 
 from trimq.errors import BadRequest
-from trimq.outbox.postgres import Postgres
+from trimq.outbox.postgres import Postgres, address_of_django
 from trimq.threads import in_own_thread
 
 __all__ = ["Connection", "Sqlite", "database_at", "driver_of", "explain_sqlite_errors", "is_async", "run"]
@@ -124,8 +125,12 @@ class Sqlite:
         pass
 
 
-def database_at(path: str | Path) -> Sqlite | Postgres:
+def database_at(path: str | Path | Connection) -> Sqlite | Postgres:
     """Return the database for an address. Errors do not quote the address, which may contain a password."""
+    if hasattr(path, "vendor"):
+        return _database_of_django(path)
+    if not isinstance(path, str | os.PathLike):
+        raise BadRequest(f"a relay cannot share a {type(path).__name__}", advice="pass the database's address")
     text = str(path)
     if isinstance(path, str) and _POSTGRES_ADDRESS.match(text):
         return Postgres(text)
@@ -135,3 +140,16 @@ def database_at(path: str | Path) -> Sqlite | Postgres:
             advice="pass a file path, 'postgresql://user@host/database' or 'host=... dbname=...'",
         )
     return Sqlite(Path(path))
+
+
+def _database_of_django(db: Any) -> Sqlite | Postgres:
+    if db.vendor == "postgresql":
+        return Postgres(address_of_django(db))
+    if db.vendor != "sqlite":
+        raise BadRequest(f"the outbox needs PostgreSQL or SQLite, but database {db.alias!r} is {db.display_name}")
+    if db.is_in_memory_db():
+        raise BadRequest(
+            f"a relay cannot read database {db.alias!r}, which is in memory",
+            advice='for tests, add "TEST": {"NAME": "test.db"} to its settings',
+        )
+    return Sqlite(Path(db.settings_dict["NAME"]))

@@ -22,7 +22,7 @@ import anyio
 from trimq.errors import BadRequest
 from trimq.threads import in_own_thread
 
-__all__ = ["Postgres"]
+__all__ = ["Postgres", "address_of_django"]
 
 T = TypeVar("T")
 
@@ -179,6 +179,16 @@ class _Session:
             elif self._socket is not None:
                 with suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def address_of_django(db: Any) -> str:  # Any: a Django connection
+    """Return the libpq string for a Django connection's settings."""
+    of_driver = ("context", "cursor_factory", "prepare_threshold")
+    given = {name: value for name, value in db.get_connection_params().items() if name not in of_driver}
+    if role := db.settings_dict["OPTIONS"].get("assume_role"):
+        given["options"] = f"{given.get('options', '')} -c role=" + re.sub(r"([\\\s])", r"\\\1", role)
+    escaped = {name: re.sub(r"([\\'])", r"\\\1", str(value)) for name, value in given.items() if value is not None}
+    return " ".join(f"{name}='{value}'" for name, value in escaped.items())
 
 
 def _is_misread(parameters: dict[str, Any]) -> bool:

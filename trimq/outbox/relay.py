@@ -34,7 +34,7 @@ from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP, OUTBOX_GROUP, check_topic
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
-from trimq.outbox.database import Sqlite, database_at
+from trimq.outbox.database import Connection, Sqlite, database_at
 from trimq.outbox.postgres import Postgres
 from trimq.outbox.tables import COMPRESS_OVER, create_for_relay, pending
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
@@ -516,7 +516,7 @@ class Relay:
 
 
 @asynccontextmanager
-async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
+async def open_relay(client: Client, path: str | Path | Connection) -> AsyncIterator[Relay]:
     """Run a `Relay`, which sends the rows of a database's outbox, for the duration of the block.
 
     The outbox's tables are created or upgraded if necessary. Entering the block waits for a database that is locked or
@@ -526,14 +526,16 @@ async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
     Args:
         client: The client to send with.
         path: The path of an SQLite file, or a PostgreSQL address: `postgresql://user@host/database` or `host=...
-            dbname=...`.
+            dbname=...`. Or a Django connection, whose settings the relay uses for connections of its own.
     """
     async with running_relay(client, path) as relay:
         yield relay
 
 
 @asynccontextmanager
-async def running_relay(client: Client, path: str | Path, observer: Observer | None = None) -> AsyncIterator[Relay]:
+async def running_relay(
+    client: Client, path: str | Path | Connection, observer: Observer | None = None
+) -> AsyncIterator[Relay]:
     place = database_at(path)
     relay = Relay(client, place, observer)
     try:

@@ -20,8 +20,9 @@ from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.timing import deadline_for
 from trimq.client.unawaited import Calls, noted, recording
+from trimq.outbox.relay import Relay
 
-__all__ = ["FromOtherThread", "Run", "in_loop_of", "thread_calls"]
+__all__ = ["FromOtherThread", "Run", "in_loop_of", "thread_calls", "through_portal"]
 
 T = TypeVar("T")
 
@@ -40,6 +41,7 @@ class Run:
     only_sends: bool
     consumers: list[PopConsumer | PushConsumer] = field(default_factory=list)
     resources: dict[object, object] = field(default_factory=dict)
+    relays: list[Relay] = field(default_factory=list)
 
     @cached_property
     def in_handler(self) -> Client:
@@ -77,9 +79,24 @@ async def in_loop_of(run: Run, work: Callable[[], Awaitable[T]]) -> T:
     """Await a call in the application's event loop, from that or any other."""
     if run.thread == threading.get_ident() and run.portal.has_thread:
         return await work()
+    return await through_portal(run.portal, work)
+
+
+async def through_portal(portal: Portal, work: Callable[[], Awaitable[T]]) -> T:
+    """Await a call in another thread's event loop. It gets the caller's deadline and cancellation."""
+
+    async def bounded() -> T:
+        with anyio.fail_after(timeout):
+            return await work()
+
+    await anyio.lowlevel.checkpoint_if_cancelled()
     deadline = anyio.current_effective_deadline()
     timeout = None if deadline == inf else deadline_for(inf) - anyio.current_time()
-    return await anyio.to_thread.run_sync(run.portal.call, work, timeout, abandon_on_cancel=True)
+    call = portal.start(bounded)
+    try:  # calls that wait for results must not use up the threads that all others share
+        return await anyio.to_thread.run_sync(call.result, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+    finally:
+        portal.cancel(call)
 
 
 class _InHandler:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from trimq.app import App
     from trimq.standalone import BrokerThread
     from trimq.testing.cluster import ClusterThread
     from trimq.testing.service import Service
@@ -109,16 +108,20 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
 
 
 @pytest.fixture
-def mq_app(mq: BrokerThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[App], Service]]:
+def mq_app(
+    request: pytest.FixtureRequest, mq: BrokerThread, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., Service]]:
     """A function that runs an `App` against `mq` until the test ends.
 
-    Call `service = mq_app(app)`, then `service.send(topic, body)`.
+    Call `service = mq_app(app)`, then `service.send(topic, body)`. `mq_app(app, outbox=database)` also runs a relay.
     """
     from trimq.testing.service import open_service
 
+    if "transactional_db" in request.fixturenames:  # pytest-django must empty the database after the last job
+        request.getfixturevalue("transactional_db")
     monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)  # for clients that handlers open themselves
     with ExitStack() as stack:
-        yield lambda app: stack.enter_context(open_service(app, mq.namesrv))
+        yield lambda app, **options: stack.enter_context(open_service(app, mq.namesrv, **options))
 
 
 @pytest.fixture

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Unpack
 
 import anyio
@@ -18,9 +19,11 @@ from trimq.client.model import MessageFields, Receipt, Received, Tag
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.wildcards import Match, Wildcards
-from trimq.errors import NoRoute
+from trimq.errors import BadRequest, NoRoute
 from trimq.message.names import RETRY_PREFIX
 from trimq.message.retry import RetryPolicy
+from trimq.outbox.database import Connection
+from trimq.tasks.running import in_loop_of
 
 __all__ = ["Service", "open_service"]
 
@@ -51,7 +54,7 @@ class Service:
     def drain(self, *, timeout: float = 30.0) -> None:
         """Wait until every message, including retries and handlers' results, is acknowledged or dead-lettered.
 
-        Raises TimeoutError after `timeout` seconds.
+        That includes the rows of each outbox that the application relays. Raises TimeoutError after `timeout` seconds.
         """
         try:
             self._portal.call(self._drain, timeout)
@@ -87,6 +90,9 @@ class Service:
         idle_at = None
         while True:
             handled = self._handled
+            for run in [*self._app._runs]:
+                for relay in [*run.relays]:
+                    await in_loop_of(run, relay.drain)
             if all([await self._is_idle(consumer) for consumer in self._app._current_run().consumers]):
                 if idle_at == self._handled:
                     return
@@ -126,8 +132,16 @@ class Service:
 
 
 @contextmanager
-def open_service(app: App, namesrv: str) -> Iterator[Service]:
-    """Run `app` against a broker. Its consumer groups keep their attempt limits, but retry after 10 ms."""
+def open_service(app: App, namesrv: str, *, outbox: str | Path | Connection | None = None) -> Iterator[Service]:
+    """Run `app` against a broker. Its consumer groups keep their attempt limits, but retry after 10 ms.
+
+    `outbox` is a database whose rows are relayed meanwhile, as for `App.relay`.
+    """
+    if getattr(outbox, "in_atomic_block", False):
+        raise BadRequest(
+            "the test runs in a transaction, whose rows neither the relay nor a job can see",
+            advice="mark it with @pytest.mark.django_db(transaction=True)",
+        )
     policies = {
         name: replace(group.retry or RetryPolicy(), delays=[RETRY_DELAY_S]) for name, group in app._groups.items()
     }
@@ -136,9 +150,11 @@ def open_service(app: App, namesrv: str) -> Iterator[Service]:
         service = Service(app, portal)
         app._middleware.insert(0, service._count)
         try:
-            with portal.open(app._open(namesrv, policies), None, None, "open"):
-                app._hosted = True
+            with portal.open(app._open(namesrv, policies), None, None, "open"), ExitStack() as stack:
+                app._hosted = namesrv
+                if outbox is not None:
+                    stack.enter_context(portal.open(app.relay(outbox), None, None, "relay"))
                 yield service
         finally:
-            app._hosted = False
+            app._hosted = None
             app._middleware.remove(service._count)

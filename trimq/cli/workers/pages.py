@@ -1,12 +1,12 @@
-"""The supervisor's HTTP pages, which have the same names as a broker's."""
+"""The HTTP pages of a supervisor or a relay, which have the same names as a broker's."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from anyio.from_thread import start_blocking_portal
@@ -16,7 +16,10 @@ from trimq.prometheus import Family, gauge, histogram, text_lines
 from trimq.remoting.status_page import Query, StatusPage
 from trimq.remoting.system import TrioNetwork
 
-__all__ = ["STALLED_S", "Status", "WorkerStatus", "serving"]
+__all__ = ["STALLED_S", "Page", "Status", "WorkerStatus", "health_page", "metrics_page", "serving", "serving_pages"]
+
+Page: TypeAlias = tuple[int, str, bytes]
+"""A status, a content type and a body."""
 
 STALLED_S: Final = 30.0
 """The age of a report at which its worker's event loop counts as blocked."""
@@ -56,22 +59,29 @@ class Status:
     is_stopping: bool
 
 
-def _health(status: Status, *, is_healthy: bool) -> tuple[int, str, bytes]:
+def health_page(problems: Sequence[str], *, is_healthy: bool) -> Page:
+    return 200 if is_healthy else 503, "application/json", msgspec.json.encode({"ok": is_healthy, "problems": problems})
+
+
+def metrics_page(families: Iterable[Family]) -> Page:
+    return 200, "text/plain; version=0.0.4; charset=utf-8", "".join(text_lines({}, families)).encode()
+
+
+def _health(status: Status, *, is_healthy: bool) -> Page:
     problems = [f"worker {worker.pid}: {problem}" for worker in status.workers for problem in worker.problems]
-    content = {"ok": is_healthy, "problems": problems + ["stopping"] * status.is_stopping}
-    return 200 if is_healthy else 503, "application/json", msgspec.json.encode(content)
+    return health_page(problems + ["stopping"] * status.is_stopping, is_healthy=is_healthy)
 
 
-def _live(status: Status) -> tuple[int, str, bytes]:
+def _live(status: Status) -> Page:
     """A restart would not help against a broker's outage, so only a blocked event loop fails this."""
     return _health(status, is_healthy=status.is_stopping or not any(worker.is_stalled for worker in status.workers))
 
 
-def _ready(status: Status) -> tuple[int, str, bytes]:
+def _ready(status: Status) -> Page:
     return _health(status, is_healthy=not status.is_stopping and any(not worker.problems for worker in status.workers))
 
 
-def _metrics(status: Status) -> tuple[int, str, bytes]:
+def _metrics(status: Status) -> Page:
     groups = [({"group": name}, jobs) for name, jobs in sorted(status.jobs.items())]
     outcomes = [
         ({**labels, "outcome": name}, count) for labels, jobs in groups for name, count in jobs.outcomes.items()
@@ -87,20 +97,29 @@ def _metrics(status: Status) -> tuple[int, str, bytes]:
         gauge("trimq_worker_processes_ready", "Processes that take jobs.", sum(not w.problems for w in status.workers)),
         *([gauge("trimq_worker_resident_bytes", "The memory of all processes.", resident)] if resident else []),
     ]
-    return 200, "text/plain; version=0.0.4; charset=utf-8", "".join(text_lines({}, families)).encode()
+    return metrics_page(families)
 
 
 PAGES: Final = {"/livez": _live, "/readyz": _ready, "/metrics": _metrics}
 
 
-@contextmanager
-def serving(host: str, port: int, status: Callable[[], Status]) -> Iterator[None]:
-    """Serve the pages in a thread. Raises `OSError` if the address cannot be bound."""
+def serving(host: str, port: int, status: Callable[[], Status]) -> AbstractContextManager[None]:
+    """Serve a supervisor's pages."""
 
-    async def respond(page: Callable[[Status], tuple[int, str, bytes]], _: Query) -> tuple[int, str, bytes]:
+    def render(page: Callable[[Status], Page]) -> Page:
         return page(status())
 
-    server = StatusPage({path: partial(respond, page) for path, page in PAGES.items()})
+    return serving_pages(host, port, {path: partial(render, page) for path, page in PAGES.items()})
+
+
+@contextmanager
+def serving_pages(host: str, port: int, pages: Mapping[str, Callable[[], Page]]) -> Iterator[None]:
+    """Serve the pages in a thread. Raises `OSError` if the address cannot be bound."""
+
+    async def respond(page: Callable[[], Page], _: Query) -> Page:
+        return page()
+
+    server = StatusPage({path: partial(respond, page) for path, page in pages.items()})
     with start_blocking_portal("trio") as portal:
         task, _ = portal.start_task(server.serve, TrioNetwork(), host, port)
         try:

@@ -1,0 +1,16 @@
+"""Declares a project's tasks when Django starts."""
+
+from __future__ import annotations
+
+from django.apps import AppConfig
+from django.utils.module_loading import autodiscover_modules
+
+__all__ = ["TrimqConfig"]
+
+
+class TrimqConfig(AppConfig):  # type: ignore[misc]  # Django has no annotations
+    name = "trimq.django"
+    label = verbose_name = "trimq"
+
+    def ready(self) -> None:
+        autodiscover_modules("tasks")

@@ -1,0 +1,48 @@
+"""Gives each job a scope of its own in Sentry's SDK, and reports each dead letter as one event."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import sentry_sdk
+from sentry_sdk.scope import use_isolation_scope
+
+from trimq.client.model import Received
+from trimq.message.retry import Failure
+
+__all__ = ["in_own_scope", "reporting_dead_letter"]
+
+_latest: ContextVar[tuple[str, sentry_sdk.Scope] | None] = ContextVar("latest", default=None)
+"""The id and scope of this task's latest job. Its dead letter is stored after its handler has ended."""
+
+
+def _new_scope(message: Received) -> sentry_sdk.Scope:
+    scope = sentry_sdk.get_isolation_scope().fork()
+    scope.clear_breadcrumbs()  # they tell of other jobs
+    scope.set_new_propagation_context()
+    scope.set_tag("task", message.topic)
+    scope.set_tag("job_id", message.id)
+    scope.set_context("job", {"attempt": message.attempt, "group": message._home.consumer_group})
+    return scope
+
+
+async def in_own_scope(handle: Callable[[Received], Awaitable[object]], message: Received) -> object:
+    _latest.set((message.id, scope := _new_scope(message)))
+    with use_isolation_scope(scope):
+        return await handle(message)
+
+
+@contextmanager
+def reporting_dead_letter(message: Received, cause: Failure) -> Iterator[None]:
+    """Send the event. The block logs an error, which some versions of the SDK would report again."""
+    latest = _latest.get()
+    scope = latest[1].fork() if latest and latest[0] == message.id else _new_scope(message)
+    with use_isolation_scope(scope):
+        if cause.error is None:
+            sentry_sdk.capture_message(f"a job of {message.topic} is dead: {cause.reason}", "error")
+        else:
+            sentry_sdk.capture_exception(cause.error)
+        scope.add_event_processor(lambda *_: None)
+        yield
