@@ -10,9 +10,9 @@ from pathlib import Path
 
 
 @contextmanager
-def running(folder: Path, *arguments: str):
-    command = [Path(sys.executable).with_name("trimq"), "run", *arguments]
-    with subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
+def running(folder: Path, *arguments: str, command: str = "run"):
+    words = [Path(sys.executable).with_name("trimq"), command, *arguments]
+    with subprocess.Popen(words, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:

@@ -1,0 +1,9 @@
+"""A shop in Django, on PostgreSQL, which bills each order once. docs/django.md says how to run it."""
+
+import os
+
+from django.core.management import execute_from_command_line
+
+if __name__ == "__main__":
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
+    execute_from_command_line()

@@ -1,0 +1,31 @@
+"""The manual prints the files of the example projects, which `tests/frameworks` and `tests/interop` run."""
+
+import pytest
+
+from tests.docs.blocks import ROOT, Block
+
+JOBS = Block("django", "import os")
+TASKS = Block("django", "import logging")
+VIEWS = Block("django", "import asyncio")
+DJANGO_TEST = Block("django", "import pytest")
+LOGGING = Block("django", "LOGGING")
+FASTAPI = Block("frameworks", "import os")
+FASTAPI_TEST = Block("frameworks", "import psycopg")
+
+FILES = {
+    "django_shop/shop/jobs.py": JOBS,
+    "django_shop/orders/tasks.py": TASKS,
+    "django_shop/orders/views.py": VIEWS,
+    "django_shop/test_orders.py": DJANGO_TEST,
+    "fastapi_shop/shop.py": FASTAPI,
+    "fastapi_shop/test_shop.py": FASTAPI_TEST,
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_the_manual_has_the_whole_file(name):
+    assert FILES[name].text == (ROOT / "examples" / name).read_text(encoding="utf-8")
+
+
+def test_the_manual_has_the_projects_logging():
+    assert LOGGING.text in (ROOT / "examples/django_shop/shop/settings.py").read_text(encoding="utf-8")
