@@ -25,6 +25,7 @@ from trimq.cli import main
 from trimq.standalone import BrokerThread
 
 OF_THE_SYSTEM = {"export", "kill", "printf", "seq", "pip", "python3", ".", "kubectl", "docker", "prometheus"}
+OF_THE_SYSTEM |= {"gunicorn", "uvicorn"}
 
 ONE_COMMAND = Block("getting-started", "deploy/run3.sh")
 FROM_THE_SHELL = Block("getting-started", "trimq send orders")
@@ -74,7 +75,7 @@ def test_every_command_exists(page: str) -> None:
             elif program == "python" and words[1] == "-m":
                 assert words[2] in ("pip", "grpc_tools.protoc") or find_spec(words[2]), words
             elif program == "python":
-                assert (ROOT / words[1]).is_file(), words
+                assert any((folder / words[1]).is_file() for folder in (ROOT, *ROOT.glob("examples/*_shop"))), words
             elif "/" in program and not program.startswith("/"):
                 assert os.access(ROOT / program, os.X_OK), words
             else:

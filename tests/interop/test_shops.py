@@ -110,7 +110,8 @@ def place_orders(url: str, cluster, server: Server, bills: str, *, as_json: bool
 
 
 def dead_jobs(events: list[dict]) -> list[tuple[str, str, str]]:
-    return [(it["tags"]["task"], it["tags"]["job_id"], it["exception"]["values"][-1]["value"]) for it in events]
+    found = [(each.get("tags", {}), each["exception"]["values"][-1]["value"]) for each in events]
+    return [(tags.get("task"), tags.get("job_id"), error) for tags, error in found]
 
 
 @pytest.mark.parametrize("web", ["gunicorn", "uvicorn"])
