@@ -28,6 +28,8 @@ from trimq import blocking
 pytestmark = pytest.mark.interop
 
 DJANGO_COMMANDS = Block("django", "python manage.py migrate")
+TASKS_SETTING = Block("django", "TASKS")
+A_DJANGO_TASK = Block("django", "from django.tasks")
 FASTAPI_COMMANDS = Block("frameworks", "python shop.py")
 
 COMMON = ["psycopg[binary,pool]", "gunicorn", "uvicorn", "fastapi", "httpx", "pytest-django", "pytest-timeout"]
@@ -142,6 +144,37 @@ def test_the_fastapi_shop(python, mq_cluster, server):
 
 def test_the_cases_inside_a_django_project(python, server, tmp_path):
     check_in_django(python, django_shop(tmp_path), "django_cases")
+
+
+def test_the_cases_of_the_backend_for_django_tasks(server, tmp_path):
+    settings = """
+import trimq
+TASKS["default"]["OPTIONS"].update(concurrency=1, retry=trimq.RetryPolicy(max_attempts=3))
+"""
+    check_in_django(environment_of("6"), django_shop(tmp_path, TASKS_SETTING.text + settings), "django_backend_cases")
+
+
+ENQUEUE = """
+import time
+from orders.tasks import greet
+result = greet.enqueue("Ada")
+while not result.is_finished:
+    time.sleep(0.05)
+    result.refresh()
+print(result.return_value)
+"""
+
+
+def test_a_worker_runs_the_manuals_django_task(mq, server, tmp_path, monkeypatch):
+    monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)
+    python, project = environment_of("6"), django_shop(tmp_path, TASKS_SETTING.text)
+    (project / "orders/tasks.py").write_text(A_DJANGO_TASK.text)
+    with subprocess.Popen([python.with_name("trimq"), "run", "shop.jobs:app"], cwd=project) as worker:
+        try:
+            command = [python, "manage.py", "shell", "-v0", "-c", ENQUEUE]
+            assert subprocess.check_output(command, cwd=project, text=True, timeout=WITHIN_S) == "Hello, Ada\n"
+        finally:
+            worker.terminate()
 
 
 RELAY = """

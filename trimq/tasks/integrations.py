@@ -13,7 +13,7 @@ from trimq.client.push_consumer import PushConsumer
 from trimq.tasks.dispatch import CallNext, Middleware
 from trimq.tasks.hooks import Hook
 
-__all__ = ["django_wrappers", "uses_django", "with_sentry"]
+__all__ = ["django_wrappers", "name_job", "uses_django", "with_sentry"]
 
 
 def uses_django() -> bool:
@@ -31,9 +31,19 @@ def django_wrappers() -> tuple[list[Middleware], list[Hook]]:
     return [like_asgi] if is_asyncio else [], [partial(like_wsgi, threading.get_ident())]
 
 
+def _uses_sentry() -> bool:
+    return hasattr(sys.modules.get("sentry_sdk"), "get_isolation_scope")  # version 1 only sees the log
+
+
+def name_job(task: str) -> None:
+    """Name the running job's task in its error reports, if several share its topic."""
+    if _uses_sentry():
+        sys.modules["sentry_sdk"].set_tag("task", task)
+
+
 def with_sentry(consumer: PopConsumer | PushConsumer, handler: CallNext) -> CallNext:
     """Have a consumer report its dead letters, and return the handler for it."""
-    if not hasattr(sys.modules.get("sentry_sdk"), "get_isolation_scope"):  # early versions only see the log
+    if not _uses_sentry():
         return handler
     from trimq.tasks.sentry import in_own_scope, reporting_dead_letter
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import TYPE_CHECKING
 
 import sentry_sdk
 from sentry_sdk.scope import use_isolation_scope
 
 from trimq.client.model import Received
 from trimq.message.retry import Failure
+
+if TYPE_CHECKING:
+    from sentry_sdk._types import Event, ExcInfo
 
 __all__ = ["in_own_scope", "reporting_dead_letter"]
 
@@ -19,12 +23,22 @@ _latest: ContextVar[tuple[str, sentry_sdk.Scope] | None] = ContextVar("latest", 
 
 
 def _new_scope(message: Received) -> sentry_sdk.Scope:
+    reported: list[BaseException | None] = []
+
+    def once(event: Event, exc_info: ExcInfo) -> Event | None:
+        """The job may have logged its exception. Version 2 of the SDK sees no repeat from another thread."""
+        if any(each is exc_info[1] for each in reported):
+            return None
+        reported.append(exc_info[1])
+        return event
+
     scope = sentry_sdk.get_isolation_scope().fork()
     scope.clear_breadcrumbs()  # they tell of other jobs
     scope.set_new_propagation_context()
     scope.set_tag("task", message.topic)
     scope.set_tag("job_id", message.id)
     scope.set_context("job", {"attempt": message.attempt, "group": message._home.consumer_group})
+    scope.add_error_processor(once)
     return scope
 
 

@@ -39,10 +39,13 @@ async def charge(name: str, message: Received = injected) -> None:
 
 
 @app.task(retry=TWICE)
-def plain(name: str) -> None:
+def plain(name: str, message: Received = injected) -> None:
     note(name)
     time.sleep(0.05)  # noqa: TID251
-    raise KeyError(name)
+    error = KeyError(name)
+    if name == "two" and message.attempt == 2:
+        sentry_sdk.capture_exception(error)
+    raise error
 
 
 @app.task(retry=TWICE, timeout=0.05)
