@@ -6,7 +6,7 @@ from tests.docs.blocks import ROOT, Block
 
 JOBS = Block("django", "import os")
 TASKS = Block("django", "import logging")
-VIEWS = Block("django", "import asyncio")
+VIEWS = Block("django", "from django.db")
 DJANGO_TEST = Block("django", "import pytest")
 LOGGING = Block("django", "LOGGING")
 FASTAPI = Block("frameworks", "import os")

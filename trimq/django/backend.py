@@ -136,7 +136,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
         except Exception as error:
             if _is_final(message, error):  # Django logs this signal as an error
                 kind = type(error)
-                errors = [TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text_of(error))]
+                errors = [
+                    TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text_of(error))
+                ]
                 failed = replace(result, status=TaskResultStatus.FAILED, finished_at=timezone.now(), errors=errors)
                 task_finished.send_robust(type(self), task_result=failed)
             raise
@@ -167,9 +169,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
             result = _with_status(self._result_of(msgspec.json.decode(status.body, type=_Call), queue, job.id), status)
             try:
                 return _succeeded(result, job.result(timeout=RESULT_S)) if status.state == JobState.DONE else result
-            except JobFailed as error:
-                result.errors.append(TaskError(exception_class_path="trimq.app.JobFailed", traceback=str(error)))
-                return replace(result, status=TaskResultStatus.FAILED)
+            except JobFailed as error:  # it has expired, or was too large
+                raise TaskResultDoesNotExist(str(error)) from error
         raise TaskResultDoesNotExist(result_id)
 
 
@@ -207,7 +208,9 @@ def _with_status(result: TaskResult, status: JobStatus) -> TaskResult:
         started_at=_local(min(attempted, default=None)),
         last_attempted_at=_local(max(attempted, default=None)),
         finished_at=_local(status.since) if status.state == JobState.DEAD else None,
-        errors=[TaskError(exception_class_path=_path_of(it.type), traceback=it.traceback or str(it)) for it in failures],
+        errors=[
+            TaskError(exception_class_path=_path_of(it.type), traceback=it.traceback or str(it)) for it in failures
+        ],
         worker_ids=[workers.get(attempt + 1, "") for attempt in range(status.attempt)],
     )
 

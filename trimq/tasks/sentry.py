@@ -11,6 +11,7 @@ import sentry_sdk
 from sentry_sdk.scope import use_isolation_scope
 
 from trimq.client.model import Received
+from trimq.client.tracebacks import exc_info_of
 from trimq.message.retry import Failure
 
 if TYPE_CHECKING:
@@ -57,6 +58,6 @@ def reporting_dead_letter(message: Received, cause: Failure) -> Iterator[None]:
         if cause.error is None:
             sentry_sdk.capture_message(f"a job of {message.topic} is dead: {cause.reason}", "error")
         else:
-            sentry_sdk.capture_exception(cause.error)
+            sentry_sdk.capture_exception(exc_info_of(cause.error))
         scope.add_event_processor(lambda *_: None)
         yield

@@ -1,5 +1,3 @@
-import asyncio
-
 from django.db import connection, transaction
 from django.forms import modelform_factory
 from django.http import JsonResponse
@@ -27,4 +25,4 @@ def place(request):
 async def receipt(request, order_id):
     order = await aget_object_or_404(Order, pk=order_id)
     job = await write_receipt.send(order.pk)
-    return JsonResponse({"receipt": await asyncio.wait_for(job.result(), 30)})
+    return JsonResponse({"receipt": await job.result(timeout=30)})

@@ -11,10 +11,10 @@ from django.tasks import TaskResultStatus, default_task_backend, task
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_finished
 from django.utils import timezone
-from orders.models import Order
-from shop.jobs import app
 
 import trimq
+from orders.models import Order
+from shop.jobs import app
 from trimq.django.backend import Backend
 
 ran = []

@@ -1,6 +1,5 @@
 """Tests that run inside the example project, with pytest-django."""
 
-import asyncio
 import gc
 import threading
 import time
@@ -172,7 +171,7 @@ def test_async_views_send_without_a_running_application(mq):
     async def view(number):
         job = await double.send(number)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(job.result(), 0.05)
+            await job.result(timeout=0.05)
         return job.id
 
     with ThreadPoolExecutor(4) as requests:

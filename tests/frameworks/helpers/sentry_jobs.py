@@ -41,7 +41,7 @@ async def charge(name: str, message: Received = injected) -> None:
 @app.task(retry=TWICE)
 def plain(name: str, message: Received = injected) -> None:
     note(name)
-    time.sleep(0.05)  # noqa: TID251
+    time.sleep(0.05)
     error = KeyError(name)
     if name == "two" and message.attempt == 2:
         sentry_sdk.capture_exception(error)
