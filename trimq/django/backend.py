@@ -60,6 +60,7 @@ class _Call:
     kwargs: dict[str, Any]
     priority: int
     run_after: datetime | None
+    enqueued_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +102,14 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
             kwargs: dict[str, Any],
             priority: int,
             run_after: datetime | None,
+            enqueued_at: datetime,
             message: Received = injected,
         ) -> _Success:
             name_job(task)
             worker = attempt_of(message).engine.instance.client_id
-            result = self._result_of(_Call(task, args, kwargs, priority, run_after), queue, message.id)
+            result = self._result_of(_Call(task, args, kwargs, priority, run_after, enqueued_at), queue, message.id)
             result.worker_ids.extend([""] * (message.attempt - 1) + [worker])
-            return self._run(replace(result, enqueued_at=_local(message.born_at)), message)
+            return self._run(result, message)
 
         run.__name__ = options["topic"]
         return cast("Task[..., _Success]", app.task(priorities=len(self._priorities), **options)(run))
@@ -116,8 +118,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
         """Return a result that has nothing yet but its call."""
         if not isinstance(task := import_string(call.task), DjangoTask):
             raise DeadLetter(f"{call.task} is not a task")
-        task = task.using(priority=call.priority, queue_name=queue, run_after=call.run_after, backend=self.alias)
-        return self._new_result(task, id, call.args, call.kwargs)
+        task = task.using(
+            priority=call.priority, queue_name=queue, run_after=_local(call.run_after), backend=self.alias
+        )
+        return replace(self._new_result(task, id, call.args, call.kwargs), enqueued_at=_local(call.enqueued_at))
 
     def _new_result(self, task: DjangoTask, id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         times = dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at"))
@@ -148,13 +152,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
 
     def enqueue(self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         self.validate_task(task)
-        result = replace(self._new_result(task, "", args, kwargs), enqueued_at=timezone.now())
-        at = task.run_after
-        if at is not None and timezone.is_naive(at):
-            at = timezone.make_aware(at, timezone.get_default_timezone())
+        result = replace(self._new_result(task, "", args, kwargs), enqueued_at=_local(now := datetime.now(UTC)))
+        at = task.run_after and task.run_after.astimezone(UTC)
         level = max(bisect_right(self._priorities, task.priority) - 1, 0)
         sender = self._queues[task.queue_name].blocking.options(priority=level, at=at)
-        job = sender.send(task.module_path, result.args, result.kwargs, int(task.priority), task.run_after)
+        job = sender.send(task.module_path, result.args, result.kwargs, int(task.priority), at, now)
         task_enqueued.send(type(self), task_result=(result := replace(result, id=job.id)))
         return result
 
@@ -184,9 +186,7 @@ def _is_final(message: Received, error: Exception) -> bool:
 
 def _local(time: datetime | None) -> datetime | None:
     """Return a time in the form of `timezone.now()`."""
-    if time is None or settings.USE_TZ:
-        return time
-    return cast(datetime, timezone.make_naive(time, timezone.get_default_timezone()))
+    return time if time is None or settings.USE_TZ else time.astimezone().replace(tzinfo=None)
 
 
 def _path_of(error_type: str) -> str:
@@ -204,7 +204,6 @@ def _with_status(result: TaskResult, status: JobStatus) -> TaskResult:
     return replace(
         result,
         status=_STATUSES.get(status.state, TaskResultStatus.READY),
-        enqueued_at=_local(status.sent_at),
         started_at=_local(min(attempted, default=None)),
         last_attempted_at=_local(max(attempted, default=None)),
         finished_at=_local(status.since) if status.state == JobState.DEAD else None,

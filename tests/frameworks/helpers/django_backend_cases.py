@@ -61,8 +61,8 @@ def until(holds):
 
 def test_a_result_follows_its_job(mq_app):
     result = wait.using(priority=3).enqueue()
-    found = wait.get_result(result.id)
-    assert (found.status, found.attempts, found.started_at, found.task) == ("READY", 0, None, result.task)
+    assert wait.get_result(result.id) == result
+    assert (result.status, result.attempts, result.started_at) == (TaskResultStatus.READY, 0, None)
     service = mq_app(app)
     until(lambda: ran)
     result.refresh()
@@ -133,6 +133,7 @@ def test_failed_attempts_are_retried_and_only_the_last_is_reported(mq_app):
 def test_a_job_can_only_call_a_task(mq_app):
     service = mq_app(app)
     call = {"task": "os.getpid", "args": [], "kwargs": {}, "priority": 0, "run_after": None}
+    call["enqueued_at"] = timezone.now()
     service.send("shop-django-default", call)
     assert [each.reason for each in service.dead_letters("shop-django-default")] == ["os.getpid is not a task"]
 
