@@ -454,7 +454,7 @@ class App:
 
     @asynccontextmanager
     async def _open(
-        self, namesrv: str | Sequence[str] | None, policies: Mapping[str, RetryPolicy]
+        self, namesrv: str | Sequence[str] | None, policies: Mapping[str, RetryPolicy], *, is_test: bool = False
     ) -> AsyncIterator[Self]:
         readers = {name: self._readers_of(group) for name, group in self._groups.items()}
         topics = {task.settings.topic for task in self._tasks}
@@ -471,7 +471,7 @@ class App:
             steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(client, steps))
-            middleware, hooks = django_wrappers()
+            middleware, hooks = django_wrappers(is_test=is_test)
             middleware, hooks = middleware + self._middleware, hooks + self._hooks
             host = Host(self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit)
             handlers: dict[str, tuple[CallNext, int]] = {}

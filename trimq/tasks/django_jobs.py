@@ -34,7 +34,7 @@ class _ClosedWithThread:
 
 
 @contextmanager
-def like_wsgi(loop_thread: int, _: Received) -> Iterator[None]:
+def like_wsgi(loop_thread: int, keeps_connections: bool, _: Received) -> Iterator[None]:
     """The hook for plain functions. A thread keeps its connections for `CONN_MAX_AGE`, unless they are broken."""
     if threading.get_ident() == loop_thread:
         yield
@@ -44,7 +44,7 @@ def like_wsgi(loop_thread: int, _: Received) -> Iterator[None]:
     try:
         yield
     finally:
-        _clean_up(db.close_old_connections)
+        _clean_up(db.close_old_connections if keeps_connections else db.connections.close_all)
         if not hasattr(_thread, "kept"):
             _thread.kept = _ClosedWithThread()
         _thread.kept.connections = db.connections.all(initialized_only=True)

@@ -21,14 +21,17 @@ def uses_django() -> bool:
     return settings is not None and bool(settings.configured)
 
 
-def django_wrappers() -> tuple[list[Middleware], list[Hook]]:
-    """Return what goes around the application's own middleware and hooks, for the running event loop."""
+def django_wrappers(*, is_test: bool) -> tuple[list[Middleware], list[Hook]]:
+    """Return what goes around the application's own middleware and hooks, for the running event loop.
+
+    In a test, threads keep no connections. They outlive it, and would keep its database from being dropped.
+    """
     if not uses_django():
         return [], []
     from trimq.tasks.django_jobs import like_asgi, like_wsgi
 
     is_asyncio = sniffio.current_async_library() == "asyncio"
-    return [like_asgi] if is_asyncio else [], [partial(like_wsgi, threading.get_ident())]
+    return [like_asgi] if is_asyncio else [], [partial(like_wsgi, threading.get_ident(), not is_test)]
 
 
 def _uses_sentry() -> bool:

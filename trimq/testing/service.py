@@ -150,7 +150,7 @@ def open_service(app: App, namesrv: str, *, outbox: str | Path | Connection | No
         service = Service(app, portal)
         app._middleware.insert(0, service._count)
         try:
-            with portal.open(app._open(namesrv, policies), None, None, "open"), ExitStack() as stack:
+            with portal.open(app._open(namesrv, policies, is_test=True), None, None, "open"), ExitStack() as stack:
                 app._hosted = namesrv
                 if outbox is not None:
                     stack.enter_context(portal.open(app.relay(outbox), None, None, "relay"))

@@ -4,8 +4,10 @@ import gc
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
+from anyio.from_thread import start_blocking_portal
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import call_command
 from django.db import OperationalError, connection, connections, transaction
@@ -26,6 +28,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def persistent(monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", None)
+
+
+@contextmanager
+def worker(app, mq):
+    """Run an application as in production. Under `mq_app` it would keep no connections."""
+    with start_blocking_portal() as loop, loop.wrap_async_context_manager(app.open(mq.namesrv)):
+        yield
 
 
 def used_connection():
@@ -71,7 +80,15 @@ def test_a_test_in_a_transaction_is_told_that_nothing_would_be_sent(mq_app):
         mq_app(shop, outbox=connection)
 
 
-def test_a_plain_job_closes_its_connection_like_a_request(mq_app):
+def test_a_plain_job_closes_its_connection_like_a_request(mq):
+    app, used = App(), []
+    task = app.task(topic="work", results=True)(lambda: used.append(used_connection()))
+    with worker(app, mq):
+        task.blocking.send().result(timeout=30)
+        assert [each.connection for each in used] == [None]
+
+
+def test_a_test_leaves_no_persistent_connection_behind(mq_app, persistent):
     app, used = App(), []
     task = app.task(topic="work")(lambda: used.append(used_connection()))
     service = mq_app(app)
@@ -82,12 +99,11 @@ def test_a_plain_job_closes_its_connection_like_a_request(mq_app):
 
 def test_a_persistent_connection_is_kept_until_its_thread_ends(mq, persistent):
     app, used = App(), []
-    task = app.task(topic="work")(lambda: used.append((threading.current_thread(), used_connection())))
+    task = app.task(topic="work", results=True)(lambda: used.append((threading.current_thread(), used_connection())))
     gc.disable()
     try:
-        with open_service(app, mq.namesrv) as service:
-            task.blocking.send()
-            service.drain()
+        with worker(app, mq):
+            task.blocking.send().result(timeout=30)
             ((thread, wrapper),) = used
             assert wrapper.connection is not None
         thread.join(30)
@@ -136,7 +152,7 @@ def test_an_async_job_that_times_out_in_a_query_closes_its_connection_after_it(m
 
 @pytest.mark.trimq(raises=OperationalError)
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_dropped_connection_costs_at_most_one_attempt(mq_app, persistent, is_async):
+def test_a_dropped_connection_costs_at_most_one_attempt(mq, persistent, is_async):
     if connection.vendor != "postgresql":
         pytest.skip("Django takes every SQLite connection for usable")
     app, attempts = App(), []
@@ -148,16 +164,15 @@ def test_a_dropped_connection_costs_at_most_one_attempt(mq_app, persistent, is_a
     async def async_query(message: trimq.Received) -> None:
         await sync_to_async(query)(message)
 
-    task = app.task(topic="work", concurrency=1)(async_query if is_async else query)
-    service = mq_app(app)
-    for _ in range(3):
-        task.blocking.send()
-        service.drain()
-        with connection.cursor() as cursor:
+    options = {"topic": "work", "concurrency": 1, "results": True, "retry": trimq.RetryPolicy(delays=[0])}
+    task = app.task(**options)(async_query if is_async else query)
+    with worker(app, mq), connection.cursor() as cursor:
+        for _ in range(3):
+            task.blocking.send().result(timeout=30)
             others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
             cursor.execute(f"SELECT pg_terminate_backend(pid, 5000) FROM {others}")
     assert attempts.count(1) == 3
-    assert max(attempts) <= (1 if is_async else 2)
+    assert max(attempts) == (1 if is_async else 2)
 
 
 def test_async_views_send_without_a_running_application(mq):
