@@ -29,7 +29,7 @@ validation:
 nav:
   - trimq: index.md
   - Introduction: [getting-started.md, concepts.md, guarantees.md, migration.md, from-rabbitmq.md]
-  - Background jobs: [tasks.md, django.md, deploying-workers.md, schemas.md, from-celery.md]
+  - Background jobs: [tasks.md, jobs.md, django.md, deploying-workers.md, schemas.md, from-celery.md]
   - Applications: [workers.md, client.md, sending.md, consuming.md, admin.md, grpc.md, idempotency.md, subscriptions.md, retries.md, lite-topics.md, compaction.md, time-to-live.md, frameworks.md, celery.md, testing.md]
   - Operating: [deployment.md, replication.md, security.md, quotas.md, monitoring.md, console.md, operations.md, retention.md, tiering.md, logical-queues.md, backup.md, recovery.md, upgrade.md, upgrade-from-0.2.md, drills.md, extensions.md, troubleshooting.md, known-issues.md]
   - Reference: [configuration.md, commands.md, topics.md, limits.md, compatibility.md, mqadmin.md, performance.md]

@@ -19,7 +19,7 @@ import trio
 from trimq import RetryPolicy
 from trimq.app import App
 
-app = App(sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR") or "127.0.0.1:9876")
+app = App(sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR") or "127.0.0.1:9876", name="shop")
 
 
 @dataclass
@@ -28,7 +28,7 @@ class Invoice:
     total: Decimal
 
 
-@app.task(topic="invoicing", timeout=30, retry=RetryPolicy(max_attempts=5))
+@app.task(timeout=30, retry=RetryPolicy(max_attempts=5))
 async def bill(order_id: int, amount: Decimal) -> Invoice:
     print("billing order", order_id)
     return Invoice(order_id, amount)

@@ -434,7 +434,7 @@ class App:
         for task in self._tasks:
             for right, name in TaskWorker.needed_rights(task):
                 rights.setdefault(right, []).append(name)
-        if not self._prefix:
+        if not (self._prefix and self._tasks):
             return rights
         for right in "create", "send", "read", "use", "configure":  # also for the tasks of later versions
             others = [name for name in rights.get(right, ()) if not name.startswith(self._prefix)]

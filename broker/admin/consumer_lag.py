@@ -141,7 +141,6 @@ class ConsumerLag(Component):
         lags = await self._lags(queues_of, ScanBudget(reads=False)) if scrape.lags is None else scrape.lags
         reported = lags[:SERIES_MAX]
         return [
-            *task_families(scrape.tasks[:SERIES_MAX], self._clock.wall_ms()),
             Family(
                 "rocketmq_consumer_lag_messages",
                 "gauge",
@@ -184,6 +183,7 @@ class ConsumerLag(Component):
                 "was not read in time.",
                 len(lags) - sum(None not in (lag.unfinished.age_ms, lag.unfinished.size) for lag in reported),
             ),
+            *task_families(scrape.tasks[:SERIES_MAX], self._clock.wall_ms()),
         ]
 
     async def _lags(self, queues_of: str, budget: ScanBudget) -> list[_Lag]:

@@ -124,7 +124,7 @@ class KeptBytes(Component):
     async def _size(self, key: int, needed: Needed) -> int:
         """Return the bytes that a queue keeps. Running and retrying messages count with the average around them."""
         index = self._store.queues
-        first, blocks = index.first_unit(key), index.compacted.get(key)
+        first, blocks = index.first_unit(key), self._store.queues.compacted.get(key)
         unread = max(needed.unread, first)
         size = await index.size(key, unread, index.next_offset(key))
         if blocks is not None:  # the messages that have been rewritten

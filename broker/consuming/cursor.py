@@ -15,13 +15,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 from msgspec.structs import replace
 
+from broker.consuming.change import Change
 from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
 from broker.log.steady_time import stored_shift_ms
@@ -29,7 +29,7 @@ from broker.metadata import legacy
 from broker.metadata.holds import HOLDS, Hold
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
+from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopDone, queue_of, tid_of
 from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
 from broker.metadata.skips import NO_SKIPS, SKIPS, Cause, Skip, Skips, gaps, runs
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from broker.metadata.tables import Tables
     from broker.topics.resolver import Queues
 
-__all__ = ["Change", "Cursor", "Cursors", "LeaseCount", "LeaseOf"]
+__all__ = ["Cursor", "Cursors", "LeaseCount", "LeaseOf"]
 
 LeaseOf: TypeAlias = Callable[[int], Lease | None]
 
@@ -70,25 +70,6 @@ class LeaseCount(NamedTuple):
 
 
 _NO_COUNT: Final = LeaseCount.of((), ())
-
-
-@dataclass(slots=True)
-class Change:
-    """The changes of cursors that go into one entry."""
-
-    ops: list[Op] = field(default_factory=list)
-    finished: dict[Place, list[int]] = field(default_factory=dict)
-    copied: list[tuple[int, int, int, int]] = field(default_factory=list)
-    """The consumer group id, queue key, offset and pop time of each delivery that ends in a copy."""
-    leased: list[LeasePut] = field(default_factory=list)
-    """The new leases, whichever ops store them."""
-    batches: dict[Place, None] = field(default_factory=dict)
-    """The queues whose ordered leases change."""
-    skips: dict[Place, Skips] = field(default_factory=dict)
-    """The new rows of the queues in which messages are skipped."""
-
-    def __bool__(self) -> bool:
-        return bool(self.ops or self.finished or self.copied)
 
 
 class Cursors(Component):
@@ -182,14 +163,7 @@ class Cursors(Component):
 
     def ops_of(self, change: Change) -> list[Op]:
         """Return a change's ops, for a caller that logs them together with messages and then calls `written`."""
-        ops, copied = list(change.ops), _by_place(change.copied)
-        if copied:
-            ops.append(PopCopied(_rows(copied)) if self.has_states else PopDone(_rows(copied)))
-        if change.finished or not ops:
-            ops.append(PopDone(_rows(change.finished)))
-        if change.skips:
-            ops += [SKIPS.put(place, skips) for place, skips in change.skips.items()]
-        return ops
+        return change.all_ops(has_states=self.has_states)
 
     def written(self, change: Change) -> None:
         """Start the timers of a change that was logged, and tell the listeners."""
@@ -208,7 +182,7 @@ class Cursors(Component):
                 if not put.lease.is_held:
                     settled.append((place, [*put.offsets]))
         if change.copied:
-            settled += _by_place(change.copied).items()
+            settled += change.copied_by_place().items()
             self._remember(change.copied)
         for gid, key in available:
             if not self.at(gid, key).time_batch():
@@ -894,7 +868,7 @@ class Cursor:
 
     def forget_ops(self) -> list[Op]:
         """Return the ops that end all leases of a queue that has left. Its offset stays, in case the move is lost."""
-        ops: list[Op] = [PopDone(_rows({(self.gid, self.key): list(self.offsets())}))]
+        ops: list[Op] = [PopDone([(self.gid, tid_of(self.key), queue_of(self.key), list(self.offsets()))])]
         if self.committed is not None:
             ops.append(OffsetsPut([(self.gid, tid_of(self.key), queue_of(self.key), self.committed)]))
         return ops
@@ -935,14 +909,3 @@ class Cursor:
 
 def _ready(lease: Lease) -> Lease:
     return replace(lease, state=LeaseState.READY, until_ms=0)
-
-
-def _by_place(copied: Iterable[tuple[int, int, int, int]]) -> dict[Place, list[int]]:
-    by_place: dict[Place, list[int]] = {}
-    for gid, key, offset, _ in copied:
-        by_place.setdefault((gid, key), []).append(offset)
-    return by_place
-
-
-def _rows(by_place: Mapping[Place, Sequence[int]]) -> list[tuple[int, int, int, Sequence[int]]]:
-    return [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in by_place.items()]

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
-from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log

@@ -17,7 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from broker.auth.rights import HOLD
-from broker.consuming.cursor import Change
+from broker.consuming.change import Change
 from broker.consuming.hold_rules import Decision, QueueFacts, decide, reached_by
 from broker.hooks import Component, on_term_end
 from broker.log.charging import OverQuota

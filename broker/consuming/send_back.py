@@ -16,7 +16,8 @@ from functools import partial
 from broker.accounts import SUB
 from broker.auth.rights import use_group
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.epochs import Epochs
 from broker.consuming.jobs.workers import worker_of
 from broker.consuming.pop.handles import Handles, no_longer_valid

@@ -138,6 +138,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.consumer_group }} is {{ $value }} ms behind in {{ $labels.topic }}."
+      - alert: TrimqTaskWithoutWorker
+        expr: >-
+          sum by (cluster, consumer_group, topic) (trimq_jobs{state=~"waiting|retrying|running"}) > 0
+          and max by (cluster, consumer_group, topic) (trimq_task_workers) == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.topic }} has {{ $value }} jobs and no worker. See `trimq job list`."
+      - alert: TrimqJobIsOld
+        expr: max by (cluster, consumer_group, topic) (trimq_oldest_job_age_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of {{ $labels.topic }} is unfinished after {{ $value | humanizeDuration }}. See `trimq job list`."
       - alert: TrimqDeadLetters
         # The second term covers a series whose first sample is already above 0.
         expr: >-

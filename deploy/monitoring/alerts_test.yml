@@ -74,3 +74,22 @@ tests:
           - {labels: '{alertname="TrimqCertificateExpires",node_id="a"}', value: 1}
           - {labels: '{alertname="TrimqQuotaRefusals",account="a"}', value: 1}
           - {labels: '{alertname="TrimqRegistrationFails",node_id="a"}', value: 1}
+  - name: task a has lost its worker, b has an old job, and c is idle without a worker
+    interval: 1m
+    input_series:
+      - {series: 'trimq_leader{node_id="a"}', values: 1+0x30}
+      - {series: 'trimq_jobs{topic="a",state="waiting"}', values: 5+0x30}
+      - {series: 'trimq_jobs{topic="b",state="retrying"}', values: 1+0x30}
+      - {series: 'trimq_jobs{topic="c",state="waiting"}', values: 0+0x30}
+      - {series: 'trimq_jobs{topic="c",state="dead"}', values: 3+0x30}
+      - {series: 'trimq_task_workers{topic="a"}', values: 1+0x9 0+0x20}
+      - {series: 'trimq_task_workers{topic="b"}', values: 2+0x30}
+      - {series: 'trimq_task_workers{topic="c"}', values: 0+0x30}
+      - {series: 'trimq_oldest_job_age_seconds{topic="b"}', values: 3000+60x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname, topic) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TrimqTaskWithoutWorker",topic="a"}', value: 1}
+          - {labels: '{alertname="TrimqJobIsOld",topic="b"}', value: 1}

@@ -36,6 +36,7 @@ OFFLINE = {
     "broker diverged list": "reads a local file",
     "admin diverged list": "reads a local file",
     "run": "runs an application; its errors are checked in tests/cli/test_run.py",
+    "relay": "runs a relay; see tests/frameworks/test_relay.py",
     "standalone": "starts its own servers",
     "drill": "starts its own cluster",
     "init": "writes local files",
@@ -105,6 +106,10 @@ WHOLE_CLUSTER = {
     "dlq show": "g",
     "dlq redrive": "g --all",
     "dlq edit": "g {id} --body new",
+    "job list": "",
+    "job show": "T {id} -g g",
+    "job retry": "T {id} -g g",
+    "job cancel": "T {id} -g g",
     "message list": "T",
     "message search": "T k",
     "message show": "{offset_id}",
@@ -249,6 +254,7 @@ ANY_GROUP = {
 
 VARIANTS = (
     "dlq list g",
+    "job list T -g g",
     "group list -t T",
     "admin consumerProgress -g g",
     "admin consumerProgress -t T",
@@ -390,16 +396,17 @@ async def test_an_account_is_disabled_wherever_possible_but_gets_no_secret_that_
 
 WITHOUT_ARGUMENTS = (
     "list_topics topic_totals list_groups group_summaries all_lags producers transactions dead_letter_queues clean_up"
-    " accounts audit deleted_groups"
+    " accounts audit deleted_groups tasks"
 )
 OF_A_TOPIC = (
     "topic_info topic_queues topic_readers topic_rate describe_topic browse put_topic update_topic purge_topic"
-    " extend_topic delete_topic"
+    " extend_topic delete_topic task"
 )
 OF_A_GROUP = (
     "group_info group_settings group_members producer_members browse_dead_letters dead_letter_reasons update_group"
     " delete_group"
 )
+OF_A_JOB = "job find_jobs retry_job cancel_job"
 OF_AN_ACCOUNT = "account quotas enable_account rotate_secret finish_rotation delete_account"
 OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group"
 OF_A_NODE = "transfer_leader promote_learner remove_replica promote_master trust_log"
@@ -427,6 +434,8 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "find": partial(admin.find, "T", "k"),
         "trace": partial(admin.trace, message.id, "T"),
         "track": partial(admin.track, message),
+        **{name: partial(getattr(admin, name), "T", message.id, group="g") for name in OF_A_JOB.split()},
+        "jobs": partial(admin.jobs, "T", "dead", group="g"),
         "timers": admin.timers,
         "cancel_timer": partial(admin.cancel_timer, timed),
         "cancel_timers": partial(admin.cancel_timers, "T", [message.id]),

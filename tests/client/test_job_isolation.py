@@ -63,7 +63,7 @@ def test_a_stray_cancellation_ends_only_its_job(mq):
     async def stray(how: str) -> str:
         return await misbehave(how)
 
-    cancelled = "the task raised CancelledError, but was not cancelled"
+    cancelled = "RuntimeError: the task raised CancelledError, but was not cancelled"
     assert outcomes(app, stray, "group", "future", "itself", "") == ["group", cancelled, "itself", ""]
 
 
@@ -131,7 +131,7 @@ def test_an_async_task_under_a_plain_decorator_is_cancelled_too(mq, backend):
         return 1
 
     task = app.task(timeout=1, **ONCE)(wraps(sleep)(lambda seconds: sleep(seconds)))
-    assert outcomes(app, task, 1.5, backend=backend) == ["in its handler for more than 1 s"]
+    assert outcomes(app, task, 1.5, backend=backend) == ["TimeoutError: in its handler for more than 1 s"]
     assert ended == ["cancelled"]
 
 
@@ -154,7 +154,7 @@ def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_clean
             cleaned.append(seconds)
         return 1
 
-    assert outcomes(app, slow, 60, 0, backend=backend) == ["in its handler for more than 0.2 s", 1]
+    assert outcomes(app, slow, 60, 0, backend=backend) == ["TimeoutError: in its handler for more than 0.2 s", 1]
     assert cleaned == ([60, 0] if backend == "asyncio" else [0])
 
 
@@ -196,7 +196,10 @@ def test_a_thread_that_has_timed_out_leaves_its_place_to_the_next_job(mq, backen
         return released.wait(seconds)
 
     try:
-        assert outcomes(app, hang, 60, 0, backend=backend) == ["in its handler for more than 0.2 s", False]
+        assert outcomes(app, hang, 60, 0, backend=backend) == [
+            "TimeoutError: in its handler for more than 0.2 s",
+            False,
+        ]
     finally:
         released.set()
 

@@ -289,7 +289,8 @@ async def test_an_account_sees_and_changes_only_what_its_rights_allow(cluster, m
             try:
                 found = [await other.admin.job("bill", jobs[state].id) for state in ("retrying", "dead")]
             except Denied:
-                assert await other.admin.tasks() == []
+                with pytest.raises(Denied):
+                    await other.admin.tasks()
                 continue
             (seen[name],) = {(each.body is not None, bool(each.failures)) for each in found}
             if name != "worker":

@@ -171,20 +171,19 @@ async def test_a_redrive_sends_no_letter_that_it_cannot_mark(sim, first_fails):
 
 
 @one_node
-async def test_tracking_notes_that_a_message_may_be_waiting_for_a_retry(sim):
-    async def detail():
+async def test_a_message_that_waits_for_a_retry_is_not_tracked_as_consumed(sim):
+    async def kind():
         [track] = await mq.admin.track(await mq.admin.message(sent.id, "t"))
-        assert track.kind is TrackKind.CONSUMED
-        return track.detail
+        return track.kind
 
     async with sim.client() as mq:
         [sent] = await one_queue(mq, b"bad")
         async with consume(mq, "push") as consumer:
             await take(consumer, 1, trimq.Retry(after=timedelta(seconds=5)))
-        assert "waiting for a retry" in await detail()
+        assert await kind() is TrackKind.RETRYING
         async with consume(mq, "push") as consumer:
             assert attempts(await take(consumer, 1)) == [(b"bad", 2)]
-        assert await detail() == ""
+        assert await kind() is TrackKind.CONSUMED
 
 
 @one_node
@@ -202,19 +201,19 @@ async def test_a_dead_letter_is_not_tracked_as_consumed(sim):
         async with mq.admin.dead_letters("g") as letters:
             assert [done.ok async for done in letters.redrive()] == [True]
         [track] = await mq.admin.track(await mq.admin.message(sent[0].id, "t"))
-        assert track.detail == "no amount (since redriven)"
+        assert track.kind is TrackKind.NOT_CONSUME_YET
 
 
 @one_node
-async def test_tracking_notes_that_a_message_behind_an_unfinished_one_may_be_finished(sim):
+async def test_a_finished_message_behind_an_unfinished_one_is_tracked_as_consumed(sim):
     async with sim.client() as mq:
         sent = await one_queue(mq, b"slow", b"quick")
         async with consume(mq, "pop") as consumer:
             await anext(consumer)
             await take(consumer, 1)
             slow, quick = [(await mq.admin.track(await mq.admin.message(each.id, "t")))[0] for each in sent]
-        assert (slow.kind, slow.detail) == (TrackKind.NOT_CONSUME_YET, "")
-        assert "may be finished" in quick.detail
+        assert (slow.kind, slow.detail) == (TrackKind.NOT_CONSUME_YET, "attempt 1 is running")
+        assert quick.kind is TrackKind.CONSUMED
 
 
 @every_consumer

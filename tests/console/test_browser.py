@@ -6,10 +6,7 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,10 +21,9 @@ from anyio.from_thread import start_blocking_portal
 
 import trimq
 from broker.metadata.settings import ALLOWED
-from tests.console.visitor import Visitor, checker
-from tests.interop import chromium, java_home
+from tests.console.visitor import ENTER, ESCAPE, Visitor, in_terminal, visit
+from tests.interop import java_home
 from tests.interop.apache import apache
-from tests.support.ports import free_port
 from tests.support.processes import local_cluster
 from trimq import blocking
 from trimq.testing import status
@@ -47,27 +43,6 @@ PAGES = (
     "accounts",
     "settings",
 )
-TRIMQ = (sys.executable, "-m", "trimq.cli")
-ENTER, ESCAPE = "\ue007", "\ue00c"
-
-
-@contextmanager
-def visit(home: Path, *command: str) -> Iterator[Visitor]:
-    """Open the address that this command prints. On exit, assert that there were no flaws or browser errors."""
-    with subprocess.Popen([*TRIMQ, *command, "--port", "0"], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            checker()
-            assert process.stdout is not None
-            address = next(line.split()[1] for line in process.stdout if line.startswith("console:"))
-            with chromium.open_browser(home, free_port()) as browser:
-                browser.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(home))
-                yield (visitor := Visitor(browser, address, process))
-                flaws = visitor.flaws + browser.complaints()
-                assert not flaws, "\n".join(flaws)
-        except chromium.Unavailable as error:
-            pytest.skip(str(error))
-        finally:
-            process.terminate()
 
 
 @contextmanager
@@ -129,13 +104,6 @@ def cluster(tmp_path):
 def at_shop(cluster, tmp_path) -> Iterator[Visitor]:
     with shop(cluster.namesrv_address), visit(tmp_path, "console", "-n", cluster.namesrv_address) as visitor:
         yield visitor
-
-
-def in_terminal(line: str) -> str:
-    done = subprocess.run([*TRIMQ, *shlex.split(line)[1:]], capture_output=True, text=True, timeout=120)
-    # `doctor` exits with 1 for a finding
-    assert done.returncode == 0 or "next:" in done.stdout, f"{line}: {done.stderr}"
-    return done.stdout
 
 
 def saved(path: Path) -> str:

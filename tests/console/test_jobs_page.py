@@ -9,7 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.console.test_browser import ENTER, TRIMQ, cluster, in_terminal, visit  # noqa: F401  (a fixture)
+from tests.console.visitor import ENTER, TRIMQ, in_terminal, visit
+from tests.support.processes import local_cluster
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
@@ -64,9 +65,11 @@ def deployed(home, namesrv, vat):
             worker.terminate()
 
 
-def test_from_an_order_number_to_its_traceback_and_a_retry(cluster, tmp_path):  # noqa: F811
-    namesrv = cluster.namesrv_address
-    with visit(tmp_path, "console", "-n", namesrv) as user:
+def test_from_an_order_number_to_its_traceback_and_a_retry(tmp_path):
+    with (
+        local_cluster(tmp_path / "cluster", groups=2) as cluster,
+        visit(tmp_path, "console", "-n", namesrv := cluster.namesrv_address) as user,
+    ):
         with deployed(tmp_path, namesrv, '{"DE": Decimal("0.19")}') as environment:
             subprocess.run([TRIMQ[0], "shop.py"], cwd=tmp_path, env=environment, check=True)
             time.sleep(3)

@@ -14,6 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+import trimq
 from tests.cli.site import NO_LOGIN, Site, login, open_site
 from trimq.console.dashboard import Dashboard
 from trimq.console.drills import Drills
@@ -24,6 +25,10 @@ pytestmark = pytest.mark.trio
 
 PLACE = {"topic": "T", "queue": "broker-a:0", "offset": "0"}
 PAGES: list[tuple[str, dict[str, str]]] = [
+    ("tasks", {}),
+    ("tasks", {"q": "k"}),
+    ("jobs", {"task": "T"}),
+    ("job", {"task": "T", "group": "g", "id": "0" * 32}),
     ("topics", {}),
     ("topic", {"name": "T"}),
     ("groups", {}),
@@ -54,6 +59,8 @@ ACTIONS: dict[str, dict[str, str]] = {
     "preview_reset": {"group": "g", "topic": "T", "to": "first"},
     "definitions": {},
     "export_letters": {"group": "g"},
+    "retry_jobs": {"task": "T", "group": "g", "ids": "0" * 32},
+    "cancel_jobs": {"task": "T", "group": "g", "ids": "0" * 32},
     "redrive": {"group": "g"},
     "reset": {"group": "g", "topic": "T", "to": "first"},
     "enable": {"group": "g", "on": "yes"},
@@ -129,7 +136,9 @@ async def test_an_admin_sees_complete_pages(monkeypatch: pytest.MonkeyPatch, aut
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.add_accounts()
         async with open_console(site, login("root")) as console:
-            assert await console.complete_pages() == [page for page in PAGES if "id" not in page[1]]
+            async with site.connect() as mq, mq.pop("T", group="worker", start=trimq.Start.FIRST) as jobs:
+                await anext(jobs)
+            assert await console.complete_pages() == [page for page in PAGES if page != ("message", {"id": "0" * 32})]
             assert set(ACTIONS) - set(await console.successes(ACTIONS)) == {"cancel_timer", "consume", "stack"}
 
 

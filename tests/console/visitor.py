@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from tests.interop import chromium
 from tests.interop.chromium import Browser, Unavailable
+from tests.support.ports import free_port
 
 HELPERS = """
 const scope = () => document.querySelector('dialog[open]') ?? document.body;
@@ -122,3 +130,33 @@ class Visitor:
             self.flaws += [f"{label}: {flaw}" for flaw in self.run(FLAWS)]
             if folder := os.environ.get("CONSOLE_SCREENSHOTS"):
                 self.browser.screenshot(Path(folder) / f"{label}.png")
+
+
+TRIMQ = (sys.executable, "-m", "trimq.cli")
+ENTER, ESCAPE = "\ue007", "\ue00c"
+
+
+@contextmanager
+def visit(home: Path, *command: str) -> Iterator[Visitor]:
+    """Open the address that this command prints. On exit, assert that there were no flaws or browser errors."""
+    with subprocess.Popen([*TRIMQ, *command, "--port", "0"], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            checker()
+            assert process.stdout is not None
+            address = next(line.split()[1] for line in process.stdout if line.startswith("console:"))
+            with chromium.open_browser(home, free_port()) as browser:
+                browser.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(home))
+                yield (visitor := Visitor(browser, address, process))
+                flaws = visitor.flaws + browser.complaints()
+                assert not flaws, "\n".join(flaws)
+        except chromium.Unavailable as error:
+            pytest.skip(str(error))
+        finally:
+            process.terminate()
+
+
+def in_terminal(line: str) -> str:
+    done = subprocess.run([*TRIMQ, *shlex.split(line)[1:]], capture_output=True, text=True, timeout=120)
+    # `doctor` exits with 1 for a finding
+    assert done.returncode == 0 or "next:" in done.stdout, f"{line}: {done.stderr}"
+    return done.stdout

@@ -161,7 +161,7 @@ class JobAdmin(DeadLetterAdmin):
 
     async def tasks(self, topic: str = "") -> list[TaskSummary]:
         """Return the counts of all tasks that the account may see, or of those with one topic."""
-        return await tasks_at(self.session, await self.session.leaders(topic=topic), topic)
+        return await self._visible(await tasks_at(self.session, await self.session.leaders(topic=topic), topic), "task")
 
     async def task(self, topic: str, *, group: str = "") -> TaskSummary:
         """Return the counts of one task. Without `group`, that is the topic's only one, or the one with its name."""

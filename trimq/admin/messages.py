@@ -92,7 +92,7 @@ class TrackKind(enum.Enum):
     CONSUME_BROADCASTING = "CONSUME_BROADCASTING"
     """Every member consumes independently and stores its own offset."""
     DEAD_LETTER = "DEAD_LETTER"
-    """The message was dead-lettered. `Track.detail` has the reason, and notes a redrive. mqadmin reports CONSUMED."""
+    """The message was dead-lettered. `Track.detail` has the reason. mqadmin reports CONSUMED."""
     RETRYING = "RETRYING"
     """It has failed, and will be delivered again. `Track.detail` has the error. mqadmin reports CONSUMED."""
     GONE = "GONE"

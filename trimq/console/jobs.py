@@ -14,7 +14,7 @@ from trimq.client.job_status import JobStatus
 from trimq.client.model import to_ms
 from trimq.console.arguments import PAGE_SIZE, Arguments, Row, needed, queue_text
 from trimq.console.bodies import IN_LIST, IN_PAGE, shown_body
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, Denied, TrimqError
 
 __all__ = ["JobPages"]
 
@@ -42,7 +42,7 @@ class JobPages:
 
         if tasks is None:
             tasks = ()
-            with optional("jobs"), suppress(BadRequest):  # older brokers know no jobs
+            with optional("jobs"), suppress(BadRequest, Denied):  # older brokers and some accounts know no jobs
                 tasks = await self._admin.tasks()
         if not word.strip():
             return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from broker.consuming.cursor import Change
+from broker.consuming.change import Change
 from broker.consuming.jobs.finding import Finder, Job, Wanted
 from broker.consuming.jobs.notes import Cancellation, Note, Notes
 from broker.consuming.jobs.states import Copy, Judge, Reader

@@ -15,7 +15,6 @@ from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import DELAY_OFFSETS, REDRIVEN
 from broker.metadata.skips import Cause
-from broker.metadata.topics import LogicalTopic
 from trimq.message import names, properties
 from trimq.message.imports import redrive_group
 from trimq.message.record import Record
@@ -160,7 +159,8 @@ class Judge:
         is_recalled = (
             row.storedIn == names.TIMER_TOPIC and (record.queue_id, row.offset) in self.tables.timers.cancelled
         )
-        if not is_recalled and isinstance(self.tables.topics.get(reader.topic.encode()), LogicalTopic):
+        topic = self.tables.topics.get(reader.topic.encode())
+        if not is_recalled and topic is not None and topic.renumbers:
             return replace(row, reason="it may be on its way to another replica group")
         return _gone(row, jobs.CANCELLED)
 
@@ -197,7 +197,7 @@ class Judge:
     def _finished(self, reader: Reader, row: JobRow, record: Record, queue: Queue, cursor: Cursor) -> JobRow:
         cause = cursor.skips.cause(row.offset)
         is_rewritten = self.index.in_block(key_of(queue.topic.tid, record.queue_id), record.queue_offset)
-        if cause is Cause.UNCLEAR or (is_rewritten and queue.topic.compacted):
+        if cause is Cause.UNCLEAR or (is_rewritten and not queue.topic.deletes_oldest_first):
             return replace(row, reason=_TOO_OLD)
         if cause is Cause.UNDELIVERED and self._has_expired(record):
             return _gone(row, _EXPIRED)

@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 
-from broker.consuming.cursor import Change, Cursors, LeaseOf
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursors, LeaseOf
 from broker.consuming.lite.unreadable import Unreadable, name_hash
 from broker.log.requests import Refused
 from broker.metadata import lite

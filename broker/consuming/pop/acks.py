@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from broker.auth.rights import ACK, CONSUME_ALL
-from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.jobs.notes import Note, Notes
 from broker.consuming.jobs.workers import Workers, worker_of
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS

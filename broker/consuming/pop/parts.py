@@ -6,7 +6,8 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 
-from broker.consuming.cursor import Change, Cursor
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursor
 from broker.consuming.pop.keys import KeyChains
 from broker.metadata.leases import Lease
 from broker.metadata.skips import gaps, runs
@@ -116,7 +117,7 @@ class Part:
     def _note_skips(self, change: Change, unread: int) -> None:
         """Most gaps of a filter or of compaction are not recorded. They are many, and the message itself tells."""
         start, end = (self.unread, self.following) if self.returned else (self.start, self.next)
-        if not self.skipped and (self.is_filtered or self.queue.topic.compacted):
+        if not self.skipped and (self.is_filtered or not self.queue.topic.deletes_oldest_first):
             end = start
         taken = runs(sorted([*self.offsets, *self.parked]))
         self.cursor.note_skips(change, gaps(unread, end, taken), self.queue.bounds()[0])

@@ -23,8 +23,9 @@ from itertools import islice, takewhile
 import trio
 
 from broker.config import BrokerConfig
+from broker.consuming.change import Change
 from broker.consuming.consumer_groups import RECONNECT_S, GroupMembers
-from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
 from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, KeysUnknown, key_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size

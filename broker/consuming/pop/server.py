@@ -16,7 +16,8 @@ import trio
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Change, Cursors
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursors
 from broker.consuming.jobs.workers import Workers
 from broker.consuming.pop.checks import check_permissions
 from broker.consuming.pop.parts import Fetch, Gathered

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.consuming.cursor import Change, Cursors
+from broker.consuming.change import Change
+from broker.consuming.cursor import Cursors
 from broker.consuming.subscriptions import Usage
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, leader_task

@@ -52,7 +52,7 @@ CHANGES: Mapping[int, Word] = {
     ),
     Code.DELETE_SUBSCRIPTIONGROUP: changing("groups", "offsets", "progress", groupName="g", cleanOffset="true"),
     Code.INVOKE_BROKER_TO_RESET_OFFSET: changing(
-        "offsets", topic="T", group="g", timestamp=0, isForce="true", offset=1, queueId=0
+        "offsets", "progress", topic="T", group="g", timestamp=0, isForce="true", offset=1, queueId=0
     ),
     Code.CLONE_GROUP_OFFSET: changing("offsets", "progress", srcGroup="g", destGroup="h", topic="T"),
     Code.UPDATE_BROKER_CONFIG: changing("settings", body="fileReservedTime=48\n"),

@@ -15,7 +15,7 @@ from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import ago, body_preview, common_options, confirm_on_cluster, visible
 from trimq.cli.output import body_fields, echo, fail, print_fields, print_json, print_table, yes_option
-from trimq.errors import NoRoute
+from trimq.errors import Denied, NoRoute
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -225,7 +225,7 @@ async def _group_of(admin: Admin, task: str, given: str) -> str:
     """An account that only sends a task's jobs sees no tasks, and may still ask for a job."""
     try:
         return given or (await admin.task(task)).group
-    except NoRoute:
+    except (NoRoute, Denied):
         return ""
 
 

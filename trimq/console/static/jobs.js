@@ -71,7 +71,7 @@ function searchForm(at) {
 }
 
 const summary = (job) => (job.reason ? clipped(job.reason) : job.error && job.state !== 'done' ? clipped(job.error, 'span.bad') : job.worker ? clipped(job.worker, 'span.soft') : null);
-const nameColumn = () => [t('Job'), (each) => link(jobAddress(each), clipped(each.keys.join(' ') || `…${each.id.slice(-12)}`)), { class: 'keys' }];
+const nameColumn = () => [t('Job'), (each) => link(jobAddress(each), clipped(each.keys.join(' ') || `…${each.id.slice(-12)}`)), { class: 'job' }];
 const detailColumns = () => [
   [t('Arguments'), (each) => (each.body === null ? none() : clipped(each.body.slice(0, 200), 'code')), { wide: 1 }],
   [t('Last error or note'), summary, { class: 'outcome' }],
