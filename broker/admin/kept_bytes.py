@@ -76,8 +76,8 @@ class KeptBytes(Component):
             began, limits = trio.current_time(), await self._limits()
             try:
                 await self._enforce(limits)
-            except LookupError:
-                pass  # messages were rewritten or deleted meanwhile
+            except LookupError as error:
+                log.info("kept messages changed while they were measured, will retry", extra={"error": repr(error)})
             except (OSError, StoreError) as error:
                 log.warning("cannot measure the kept messages for quotas, will retry", extra={"error": str(error)})
             await trio.sleep(REST_FACTOR * (trio.current_time() - began))

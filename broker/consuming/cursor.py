@@ -360,6 +360,9 @@ class Cursor:
     def offsets_in(self, states: Container[LeaseState], start: int) -> Iterator[int]:
         return self._leases.offsets_in(states, start)
 
+    def without_lease(self, first: int, end: int) -> Iterator[int]:
+        return self._leases.without_lease(first, end)
+
     def blocking(self) -> dict[int, Lease]:
         """Return the ordered leases that keep the queue from delivering anything else, by ascending offset."""
         leases = self._leases.batch() if self._leases.blocking else {}
@@ -658,13 +661,23 @@ class Cursor:
             change.skips[place] = change.skips.get(place, self.skips).including(added)
 
     def reset_ops(self, target: int) -> list[Op]:
-        """Return the ops that record what a reset to this offset skips, and what it repeats."""
+        """Return the ops that follow a reset to this offset. They record what it skips, and what it repeats."""
         if not self._all.has_history:
             return []
-        leased = runs(takewhile(target.__gt__, self.offsets()))
-        skipped = [(*each, Cause.RESET) for each in (*leased, *gaps(self.next, target, self.pushed.finished))]
-        skips = self.skips.after_reset(target, self._all.log_time()).including(skipped)
-        return [SKIPS.put((self.gid, self.key), skips)]
+        place, finished = (self.gid, self.key), self.pushed.finished
+        held = runs(takewhile(target.__gt__, self.offsets_in((LeaseState.STARTED, LeaseState.FETCHED), 0)))
+        unfinished = *runs(takewhile(target.__gt__, self.offsets())), *gaps(self.next, target, finished)
+        skipped = [(*each, Cause.RESET) for first, end in unfinished for each in gaps(first, end, held)]
+        skipped += [(*each, Cause.RUNNING) for each in held]
+        ops: list[Op] = [
+            SKIPS.put(place, self.skips.after_reset(target, self.next, self._all.log_time()).including(skipped))
+        ]
+        start, hold = max(target, self.next), self._tables.rows.get(HOLDS, place)
+        cancelled = tuple((max(first, start), end) for first, end in finished if end > start)
+        if hold is not None and cancelled and not hold.token:  # no push consumer has finished them
+            progress = replace(NO_PROGRESS, finished=cancelled)
+            ops.append(HOLDS.put(place, replace(hold.after_reset(), offset=target, progress=progress)))
+        return ops
 
     def finish_unread(self, change: Change, offset: int) -> bool:
         """Finish a message before the group reaches it, as a push consumer can. Return False if too many are."""

@@ -21,6 +21,7 @@ from broker.metadata.ops import (
     LEVEL_8,
     LEVEL_OF,
     ConfigPut,
+    GroupDel,
     GroupPut,
     Op,
     Reset,
@@ -172,7 +173,9 @@ def with_resets(tables: Overlaid, ops: Sequence[Op], readers_of: Callable[[str],
 def with_deleted_ids(tables: Overlaid, ops: Sequence[Op]) -> Sequence[Op]:
     """Return ops that delete topics, followed by the one that remembers their ids."""
     topics = (tables.topics.by_id.get(op.tid) for op in ops if isinstance(op, TopicDel))
-    deleted = [(topic.name, topic.tid) for topic in topics if topic is not None and not is_derived(topic.name)]
+    deleted = [(topic.name, topic.tid) for topic in topics if topic is not None]
+    if any(isinstance(op, GroupDel) for op in ops):  # its retries and dead letters are nobody's jobs
+        deleted = [each for each in deleted if not is_derived(each[0])]
     if not deleted or tables.settings.feature_level < LEVEL_8:
         return ops
     known = tables.rows.single(DELETED_TOPICS) or ()

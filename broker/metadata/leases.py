@@ -177,6 +177,12 @@ class LeaseTable:
             bits = _union(run for run in self._blocks[block] if run.lease.state in states)
             yield from (offset for offset in _offsets(block, bits) if offset >= start)
 
+    def without_lease(self, first: int, end: int) -> Iterator[int]:
+        """Yield the offsets from `first` to before `end` that have no lease, descending."""
+        for block in range((end - 1) >> _SHIFT, (first >> _SHIFT) - 1, -1):
+            free = ~_union(self._blocks.get(block, ())) & (2 << _LOW) - 1
+            yield from (offset for offset in reversed([*_offsets(block, free)]) if first <= offset < end)
+
     def rows(self) -> Iterator[LeaseRow]:
         """Yield the leases block by block, in an order that depends only on the content."""
         for block in sorted(self._blocks):

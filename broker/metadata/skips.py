@@ -33,6 +33,13 @@ class Cause(IntEnum):
     RESET = 2
     UNCLEAR = 3
     """Some were skipped, and the row has no room left to tell which."""
+    RUNNING = 4
+    """A reset skipped them while workers had them, so they may have run."""
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether such a message has certainly not finished."""
+        return self not in (Cause.UNCLEAR, Cause.RUNNING)
 
 
 Skip: TypeAlias = tuple[int, int, Cause]
@@ -42,8 +49,8 @@ Skip: TypeAlias = tuple[int, int, Cause]
 class Skips(Struct, frozen=True, omit_defaults=True):
     ranges: tuple[Skip, ...] = ()
     """Ascending and disjoint."""
-    resets: tuple[tuple[int, int], ...] = ()
-    """The offset and log time of the latest resets. What happened to later offsets before that time is undone."""
+    resets: tuple[tuple[int, int, int], ...] = ()
+    """The ranges that the latest resets went back over, and their log times. Cancellations there are undone."""
 
     def cause(self, offset: int) -> Cause | None:
         after = bisect_right(self.ranges, offset, key=itemgetter(0))
@@ -52,7 +59,7 @@ class Skips(Struct, frozen=True, omit_defaults=True):
         return None
 
     def was_reset(self, offset: int, since_ms: int) -> bool:
-        return any(target <= offset and at_ms >= since_ms for target, at_ms in self.resets)
+        return any(target <= offset < end and at_ms >= since_ms for target, end, at_ms in self.resets)
 
     def including(self, added: Iterable[Skip]) -> Skips:
         merged: list[Skip] = []
@@ -72,9 +79,11 @@ class Skips(Struct, frozen=True, omit_defaults=True):
         after = [(max(first, stop), end, cause) for first, end, cause in self.ranges if end > stop]
         return replace(self, ranges=(*before, *after))
 
-    def after_reset(self, target: int, at_ms: int) -> Skips:
-        lower = [reset for reset in self.resets if reset[0] < target]
-        return replace(self.excluding(target, 1 << 62), resets=(*lower, (target, at_ms))[-RESETS_MAX:])
+    def after_reset(self, target: int, reached: int, at_ms: int) -> Skips:
+        resets = self.resets
+        if target < reached:
+            resets = *(each for each in resets if each[0] < target or each[1] > reached), (target, reached, at_ms)
+        return replace(self.excluding(target, 1 << 62), resets=resets[-RESETS_MAX:])
 
 
 NO_SKIPS: Final = Skips()

@@ -18,14 +18,15 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
 from zlib_ng.zlib_ng import crc32
 
 from broker.store.errors import StoreRefused
-from broker.store.fs import FileSystem, offload, unpack_column, write_whole
+from broker.store.fs import File, FileSystem, offload, unpack_column, write_whole
 from broker.store.index_merge import MERGE_FILES, find_mergeable
 from broker.store.queue_index import IndexDamaged, IndexFile, IndexSegment
 from trimq.message.properties import get
@@ -47,6 +48,8 @@ MERGE_ENTRIES_MAX: Final = 1 << 20
 """The limit for a merged file, because merging happens in memory."""
 _BLOCK_ENTRIES: Final = 2048
 """The number of new keys that share one sorted copy of their hashes. The last, partial block is scanned."""
+_BISECTED_MAX: Final = 128
+"""For more hashes than this, one pass over a block is faster than a bisection for each."""
 _FENCE_ENTRIES: Final = 512
 """One hash is kept in memory per this many entries. It is also the unit of reads and checksums: 8 KiB."""
 _BASE: Final = _HEAD.size + 4
@@ -129,15 +132,19 @@ class _Recent:
             at = len(self._sorted) * _BLOCK_ENTRIES
             self._sorted.append(sorted_hashes(self.hashes[at : at + _BLOCK_ENTRIES]))
 
-    def lookup(self, wanted: int, begin: int, end: int) -> list[int]:
-        """Return the matching positions, newest first."""
-        found = self._scan(len(self._sorted), wanted, begin, end)
+    def lookup(self, found: dict[int, list[int]], begin: int, end: int) -> None:
+        """Add the positions of these hashes, newest first."""
+        for wanted, positions in found.items():
+            positions += self._scan(len(self._sorted), wanted, begin, end)
+        hashes = set(found)
         for block in range(len(self._sorted) - 1, -1, -1):
             ordered = self._sorted[block]
-            at = bisect_left(ordered, wanted)
-            if at < _BLOCK_ENTRIES and ordered[at] == wanted:
-                found += self._scan(block, wanted, begin, end)
-        return found
+            if len(hashes) > _BISECTED_MAX:
+                present: Iterable[int] = hashes.intersection(ordered)
+            else:
+                present = [each for each in hashes if ordered[bisect_right(ordered, each) - 1] == each]
+            for wanted in present:
+                found[wanted] += self._scan(block, wanted, begin, end)
 
     def _scan(self, block: int, wanted: int, begin: int, end: int) -> list[int]:
         """Return the matching positions in one block, newest first. `array.index` scans at C speed."""
@@ -200,37 +207,46 @@ class KeyIndex:
         Only records stored within [`begin_ms`, `end_ms`], to the second, and at positions below `before` are returned.
         Raises `IndexDamaged` or `OSError`.
         """
-        wanted = key_hash(tid, key)
+        return (await self.lookup_all([(tid, key)], begin_ms, end_ms, limit, before))[0]
+
+    async def lookup_all(
+        self, keys: Sequence[tuple[int, bytes]], begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
+    ) -> list[list[int]]:
+        """Like `lookup` for each pair of a topic id and a key, but open each file only once."""
+        hashes = [key_hash(tid, key) for tid, key in keys]
         begin, end = max(0, begin_ms // 1000), min(max(end_ms, 0) // 1000, 0xFFFFFFFF)
         while True:
-            files = list(self._sealed)
-            found = self._recent.lookup(wanted, begin, end)
+            files, found = list(self._sealed), {each: list[int]() for each in hashes}
+            self._recent.lookup(found, begin, end)
             if self._sealing is not None:
-                found += self._sealing.lookup(wanted, begin, end)
-            found = [each for each in found if each < before]
+                self._sealing.lookup(found, begin, end)
+            found = {wanted: [at for at in positions if at < before] for wanted, positions in found.items()}
             try:
                 for sealed in reversed(files):
-                    if len(found) >= limit:
-                        break
-                    if sealed.oldest_s <= end and begin <= sealed.newest_s:
-                        found += [
-                            each for each in await self._lookup_sealed(sealed, wanted, begin, end) if each < before
-                        ]
+                    wanting = [wanted for wanted, positions in found.items() if len(positions) < limit]
+                    if wanting and sealed.oldest_s <= end and begin <= sealed.newest_s:
+                        for wanted, second, position in reversed(await self._entries_of(sealed, wanting)):
+                            if begin <= second <= end and position < before:
+                                found[wanted].append(position)
             except FileNotFoundError:
                 if files == self._sealed:
                     raise  # otherwise a file was merged or removed during the lookup
             else:
-                return found[:limit]
+                return [found[each][:limit] for each in hashes]
 
-    async def _lookup_sealed(self, sealed: _Sealed, wanted: int, begin: int, end: int) -> list[int]:
-        low = max(0, bisect_left(sealed.fence, wanted) - 1)
-        high = bisect_right(sealed.fence, wanted)
-        found: list[int] = []
-        for block in range(low, high):
-            data = await self._read_block(sealed, block)
-            found += [p for h, s, p in _ENTRY.iter_unpack(data) if h == wanted and begin <= s <= end]
-        found.reverse()
-        return found
+    async def _entries_of(self, sealed: _Sealed, hashes: Iterable[int]) -> list[tuple[int, int, int]]:
+        """Return a file's entries with these hashes, in its order."""
+        by_block: dict[int, list[int]] = {}
+        for wanted in sorted(hashes):
+            for block in range(max(0, bisect_left(sealed.fence, wanted) - 1), bisect_right(sealed.fence, wanted)):
+                by_block.setdefault(block, []).append(wanted)
+        entries = list[tuple[int, int, int]]()
+        async with aclosing(await self._fs.open(sealed.path)) as file:
+            for block, in_block in by_block.items():
+                data = await _read_block(file, sealed, block)
+                for wanted in (each for each in in_block if _U32.pack(each) in data):
+                    entries += [entry for entry in _ENTRY.iter_unpack(data) if entry[0] == wanted]
+        return entries
 
     # -- sealing, recovery, retention ------------------------------------------------------------------------------
 
@@ -275,24 +291,13 @@ class KeyIndex:
         return find_mergeable([(each.path, each.count) for each in self._sealed], self.moved, MERGE_ENTRIES_MAX)
 
     async def _read_into(self, sealed: _Sealed, columns: KeySealing) -> None:
-        for block in range(len(sealed.crcs)):
-            data = await self._read_block(sealed, block)
-            words = unpack_column("I", data)
-            columns.hashes.extend(words[::4])
-            columns.seconds.extend(words[1::4])
-            columns.positions.extend(unpack_column("Q", data)[1::2])
-
-    async def _read_block(self, sealed: _Sealed, block: int) -> bytes:
-        at = block * _FENCE_ENTRIES
-        size = min(_FENCE_ENTRIES, sealed.count - at) * _ENTRY.size
-        file = await self._fs.open(sealed.path)
-        try:
-            data = await file.pread(_BASE + at * _ENTRY.size, size)
-        finally:
-            await file.aclose()
-        if len(data) != size or crc32(data) != sealed.crcs[block]:
-            raise IndexDamaged(sealed.path, f"bad block {block}")
-        return data
+        async with aclosing(await self._fs.open(sealed.path)) as file:
+            for block in range(len(sealed.crcs)):
+                data = await _read_block(file, sealed, block)
+                words = unpack_column("I", data)
+                columns.hashes.extend(words[::4])
+                columns.seconds.extend(words[1::4])
+                columns.positions.extend(unpack_column("Q", data)[1::2])
 
     async def restore(self, index: int, lineage: int, *, first_index: int = 1) -> None:
         """Open the sealed files up to a snapshot at `index`. Remove later files, and those merged into wider ones.
@@ -369,6 +374,15 @@ class KeyIndex:
         for sealed in [sealed for sealed in self._sealed if sealed.last < first_index]:
             self._sealed.remove(sealed)
             await self._fs.unlink(sealed.path)
+
+
+async def _read_block(file: File, sealed: _Sealed, block: int) -> bytes:
+    at = block * _FENCE_ENTRIES
+    size = min(_FENCE_ENTRIES, sealed.count - at) * _ENTRY.size
+    data = await file.pread(_BASE + at * _ENTRY.size, size)
+    if len(data) != size or crc32(data) != sealed.crcs[block]:
+        raise IndexDamaged(sealed.path, f"bad block {block}")
+    return data
 
 
 def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _Sealed]:

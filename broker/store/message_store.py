@@ -290,11 +290,17 @@ class MessageStore:
         self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
     ) -> list[int]:
         """Return positions of records that may have the key, newest first. The caller compares. Raises `OSError`."""
+        return (await self.query_keys([(tid, key)], begin_ms, end_ms, limit, before))[0]
+
+    async def query_keys(
+        self, keys: Sequence[tuple[int, bytes]], begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
+    ) -> list[list[int]]:
+        """Like `query_key` for each pair of a topic id and a key, at a much lower cost for each."""
         try:
-            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit, before)
+            return await self.keys.lookup_all(keys, begin_ms, end_ms, limit, before)
         except (IndexDamaged, TierDamaged) as error:
             await self._repair_as_os_error(error)
-            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit, before)
+            return await self.keys.lookup_all(keys, begin_ms, end_ms, limit, before)
 
     async def _repair_as_os_error(self, error: IndexDamaged | TierDamaged) -> None:
         if isinstance(error, TierDamaged) and error.path.startswith(LOG_DIR):

@@ -304,7 +304,11 @@ async def _(p):
     p.disk(1).capacity = total
 
 
-@fault("unfinished jobs fill a disk", "the disk of n1 .* is nearly full.*for topic kept", {"TrimqDiskFills"})
+@fault(
+    "unfinished jobs fill a disk",
+    "the disk of n1 .* is nearly full.*for topic kept",
+    {"TrimqDiskFills", "TrimqTaskWithoutWorker"},
+)
 async def _(p):
     await p.site.succeed("topic create kept --until-done -q 1")
     await p.site.succeed(f"send kept {' '.join([random.randbytes(4_000).hex()] * 40)}")

@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
-from trimq import DeadLetter, Received, RetryPolicy, Start, connect
+from trimq import DeadLetter, Received, RetryPolicy, Start, blocking, connect
 from trimq.app import App, JobFailed, injected
 from trimq.client.bodies import encode_value
 from trimq.errors import BadRequest
@@ -316,3 +316,18 @@ def test_a_job_that_raises_keyboard_interrupt_fails_only_its_attempt(namesrv, fr
     task.blocking.send()
     app._run(backend, stop, lambda: None)
     assert attempts == [1, 2]
+
+
+@both_loops
+def test_the_traceback_of_a_timeout_shows_where_the_job_was(mq, backend):
+    app = App(mq.namesrv)
+
+    @app.task(timeout=0.2, **ONCE)
+    async def hang(seconds: float) -> int:
+        await anyio.sleep(seconds)
+        return 1
+
+    outcomes(app, hang, 60, backend=backend)
+    with blocking.connect(mq.namesrv) as client:
+        (job,) = client.admin.jobs("hang", "dead").jobs
+    assert job.error.traceback.splitlines()[1].endswith("in hang")

@@ -297,6 +297,10 @@ async def test_an_account_sees_and_changes_only_what_its_rights_allow(cluster, m
                 with pytest.raises(Denied):
                     await other.admin.cancel_job("bill", jobs["dead"].id)
             else:
+                with pytest.raises(Denied, match="may not send"):  # other groups would lose it too
+                    await other.admin.cancel_job("bill", jobs["scheduled"].id)
+                with pytest.raises(NoRoute, match="no task has topic"):
+                    await other.admin.task("bil")
                 assert await other.admin.retry_job("bill", jobs["dead"].id)
                 assert await other.admin.cancel_job("bill", jobs["retrying"].id)
     assert seen == {
@@ -438,3 +442,85 @@ async def test_latest_only_is_not_ignored_silently(cluster, mq):
     finally:
         logging.getLogger("trimq").removeHandler(handler)
     assert any("latest_only has no effect" in record.getMessage() for record in records)
+
+
+@in_cluster(groups=1)
+async def test_a_reset_keeps_later_cancellations_and_does_not_give_up_a_running_job(cluster, mq):
+    app, runs = App(cluster.connect), []
+
+    @app.task(concurrency=1)
+    async def bill(seconds: int) -> str:
+        runs.append(seconds)
+        await trio.sleep(seconds)
+        return "paid"
+
+    async with app.open():
+        running = await bill.send(20)
+        await trio.sleep(2)
+        await mq.admin.reset("bill", "bill", to=Start.LAST)
+        assert (await running.status()).state == "unknown"
+        assert await running.result() == "paid"
+    async with app.sending():
+        skipped = [await bill.send(1) for _ in range(4)]
+        await trio.sleep(2)
+        between = (await skipped[-1].status()).sent_at + timedelta(seconds=1)
+        cancelled = await bill.send(2)
+        assert await cancelled.cancel()
+        await mq.admin.reset("bill", "bill", to=between)
+    async with app.open():
+        await trio.sleep(10)
+        assert (runs, (await cancelled.status()).reason) == ([20], "cancelled")
+        assert [(await job.status()).state for job in skipped] == ["gone"] * 4
+
+
+@in_cluster(groups=1)
+async def test_the_wait_for_a_dead_job_that_is_retried_goes_on(cluster, mq):
+    app, bill, _, broken = shop(cluster.connect)
+    async with app.open():
+        job, other = await bill.send("die"), await bill.send("die")
+        await trio.sleep(5)
+    async with app.sending(), trio.open_nursery() as nursery:
+        assert await mq.admin.retry_job("bill", job.id)
+        with pytest.raises(TimeoutError):
+            await job.result(timeout=20)
+        await mq.admin.delete_topic("%DLQ%bill")
+        assert (await other.status()).state == "gone"
+        broken.clear()
+
+        async def work():
+            await trio.sleep(10)
+            async with app.open():
+                await trio.sleep(10)
+
+        nursery.start_soon(work)
+        assert await job.result() == "die"
+
+
+@in_cluster(groups=1)
+async def test_keys_that_look_alike_find_their_own_jobs(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.sending():
+        jobs = {key: await bill.options(idempotency_key=key).send(key) for key in ("a b", "a%20b", "a%2520b")}
+        assert {key: (await bill.find(key)).id for key in jobs} == {key: job.id for key, job in jobs.items()}
+
+
+@in_cluster(groups=1)
+async def test_a_cancelled_dead_job_is_gone_for_its_caller_too(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.open():
+        job = await bill.send("die")
+        await trio.sleep(5)
+        assert await job.cancel()
+        with pytest.raises(JobFailed) as failed:
+            await job.result()
+        assert failed.value.state == "gone"
+
+
+@in_cluster(groups=1)
+async def test_the_message_of_a_push_group_is_not_cancelled_while_its_members_are_away(cluster, mq):
+    await mq.admin.create_topic("t", queues=1)
+    async with mq.subscribe("t", group="g", start=Start.FIRST):
+        await trio.sleep(3)
+    sent = await mq.send("t", "x")
+    with pytest.raises(BadRequest, match="does not pop"):
+        await mq.admin.cancel_job("t", sent.id, group="g")

@@ -14,7 +14,7 @@ def test_it_knows_why_each_message_was_skipped_until_a_reset_repeats_it(steps):
     skips, model = NO_SKIPS, {}
     for step in steps:
         if isinstance(step, int):
-            skips, model = skips.after_reset(step, 1), {at: cause for at, cause in model.items() if at < step}
+            skips, model = skips.after_reset(step, step + 1, 1), {at: cause for at, cause in model.items() if at < step}
         else:
             new = sorted(step[0] - model.keys())
             skips = skips.including((*run, step[1]) for run in runs(new))

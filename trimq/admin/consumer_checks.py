@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from shlex import quote
@@ -22,7 +22,7 @@ from trimq.admin.consumers import (
 from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.session import Session, in_parallel
-from trimq.admin.task_checks import of_task, read_tasks
+from trimq.admin.task_checks import named_alike, of_task, read_tasks
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import TrimqError
@@ -59,15 +59,17 @@ async def of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[st
     consumers = await summaries(session, leaders=leaders)
     online = [each for each in consumers if each.consumers and not is_internal_group(each.group)]
     started = {each.group for each in consumers if each.behind or each.consumers}
+    tasks = await read_tasks(session, leaders)
     of_tasks = [
         (task.group, finding)
-        for task in await read_tasks(session, leaders)
+        for task in tasks
         for finding in of_task(task, clock.wall_ms() - LATE_MS, has_started=task.group in started)
     ]
     explained = {group for group, _ in of_tasks}
     online = [each for each in online if each.group not in explained]
     delays = await in_parallel(online, partial(_of_delays, session, clock, leaders))
-    return [*of_consumers(consumers), *(each for _, each in of_tasks), *(each for found in delays for each in found)]
+    of_groups = of_consumers(consumers, named_alike(tasks))
+    return [*of_groups, *(each for _, each in of_tasks), *(each for found in delays for each in found)]
 
 
 async def _of_delays(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
@@ -186,15 +188,15 @@ async def _growing(session: Session, leaders: Mapping[str, str], group: Summary)
 
 
 async def of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
-    return [
-        Finding(
-            f"{group} has new dead letters",
-            f"{count:,} in the last hour, not redriven",
-            f"inspect them with trimq dlq show {quote(group)}; after fixing the cause, run trimq dlq redrive "
-            f"{quote(group)} --all",
-        )
-        for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
-    ]
+    counts = await open_since(session, leaders, clock.wall_ms() - NEW_MS)
+    tasks, found = named_alike(await read_tasks(session, leaders) if counts else ()), list[Finding]()
+    for group, count in counts.items():
+        show, retry = f"trimq dlq show {quote(group)}", f"trimq dlq redrive {quote(group)} --all"
+        if group in tasks:
+            show, retry = f"trimq job list {quote(group)} --state dead", f"trimq job retry {quote(group)} --all dead"
+        advice = f"inspect them with {show}; after fixing the cause, run {retry}"
+        found.append(Finding(f"{group} has new dead letters", f"{count:,} in the last hour, not redriven", advice))
+    return found
 
 
 async def of_transactions(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
@@ -279,7 +281,7 @@ def of_member(
         )
 
 
-def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
+def of_consumers(groups: Sequence[Summary], tasks: Container[str] = ()) -> Iterator[Finding]:
     """Yield the findings for consumer groups."""
     for group in groups:
         if is_internal_group(group.group):
@@ -293,4 +295,5 @@ def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
                 yield Finding(f"{group.group} receives only some of its messages", warning, command)
         if group.behind and not group.consumers:
             waiting = f"its backlog is {plural(group.behind, 'message')}"
+            command = f"trimq job list {quote(group.group)}" if group.group in tasks else command
             yield Finding(f"consumer group {group.group} has no consumers", waiting, f"start a consumer; {command}")

@@ -32,8 +32,6 @@ from trimq.wire.headers.jobs import ListJobsHeader
 __all__ = ["JobAdmin", "JobPage", "TaskSummary", "tasks_at"]
 
 LISTED_BODY_MAX: Final = 4_096
-EMPTY_PAGES_MAX: Final = 20
-"""How often a listing goes on by itself after the brokers have found nothing in their share of the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,10 +139,8 @@ class JobAdmin(DeadLetterAdmin):
         state, query = JobState(state), self._query(topic, group)
         cursors = _read_cursor(cursor) if cursor else dict.fromkeys(await self._groups_of(topic), "")
         listed: list[_Listed] = []
-        for _ in range(EMPTY_PAGES_MAX):
-            asked = list(cursors)[: limit - len(listed)]
-            if not asked:
-                break
+        ready = list(cursors)  # not those that have returned a short page, which took all the work that one may take
+        while asked := ready[: limit - len(listed)]:
             header = ListJobsHeader(
                 consumer_group=query.group,
                 topic=topic,
@@ -156,12 +152,17 @@ class JobAdmin(DeadLetterAdmin):
                 page = await query.request(name, RequestCode.LIST_JOBS, replace(header, cursor=cursors.pop(name)))
                 listed += _listed(page, query, name)
                 cursors |= {name: page.cursor} if page.cursor else {}
+                if not page.cursor or len(page.rows) < header.limit:
+                    ready.remove(name)
         listed.sort(key=lambda each: each.time_ms, reverse=state not in UNFINISHED)
         return JobPage([each.status for each in listed], msgspec.json.encode(cursors).decode() if cursors else "")
 
     async def tasks(self, topic: str = "") -> list[TaskSummary]:
         """Return the counts of all tasks that the account may see, or of those with one topic."""
-        return await self._visible(await tasks_at(self.session, await self.session.leaders(topic=topic), topic), "task")
+        found = await tasks_at(self.session, await self.session.leaders(topic=topic), topic)
+        if not found:  # which may be for lack of rights
+            await self._visible(await tasks_at(self.session, await self.session.leaders()) if topic else [], "task")
+        return found
 
     async def task(self, topic: str, *, group: str = "") -> TaskSummary:
         """Return the counts of one task. Without `group`, that is the topic's only one, or the one with its name."""

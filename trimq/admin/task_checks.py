@@ -13,7 +13,7 @@ from trimq.errors import BadRequest
 from trimq.plural import plural
 from trimq.wire.reasons import Reason
 
-__all__ = ["of_task", "read_tasks"]
+__all__ = ["named_alike", "of_task", "read_tasks"]
 
 
 async def read_tasks(session: Session, leaders: Mapping[str, str]) -> Sequence[TaskSummary]:
@@ -24,6 +24,11 @@ async def read_tasks(session: Session, leaders: Mapping[str, str]) -> Sequence[T
         if error.reason != Reason.LEVEL_TOO_LOW:
             raise
         return []
+
+
+def named_alike(tasks: Sequence[TaskSummary]) -> set[str]:
+    """Return the consumer groups that have their topic's name, as those of `App.task` do."""
+    return {task.group for task in tasks if task.group == task.topic}
 
 
 def of_task(task: TaskSummary, late_ms: int, *, has_started: bool) -> Iterator[Finding]:

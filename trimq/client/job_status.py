@@ -24,7 +24,7 @@ def error_text(error_type: str, reason: str) -> str:
 
 def as_message_key(idempotency_key: str) -> str:
     """Return the message key under which a job's idempotency key is indexed. Spaces separate such keys."""
-    return idempotency_key.replace(" ", "%20")
+    return idempotency_key.replace("%2", "%252").replace(" ", "%20")
 
 
 @dataclass(frozen=True, slots=True)

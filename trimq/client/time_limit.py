@@ -104,7 +104,7 @@ class _Timer:
         if message is not None and message._home.is_returned:  # it has its outcome already
             return stopped or isinstance(error, Exception)
         if stopped and error is not None:
-            raise _exceeded(self.limit_s) from error
+            raise _exceeded(self.limit_s).with_traceback(trace) from None
         return False
 
 

@@ -168,7 +168,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
                 break
             if (status := job.status()).body is None or status.state in (JobState.UNKNOWN, JobState.GONE):
                 continue
-            result = _with_status(self._result_of(msgspec.json.decode(status.body, type=_Call), queue, job.id), status)
+            try:
+                result = self._result_of(msgspec.json.decode(status.body, type=_Call), queue, job.id)
+            except (ImportError, DeadLetter) as error:  # a result must have its task
+                raise TaskResultDoesNotExist(f"the task of {result_id} has been removed: {error}") from error
+            result = _with_status(result, status)
             try:
                 return _succeeded(result, job.result(timeout=RESULT_S)) if status.state == JobState.DONE else result
             except JobFailed as error:  # it has expired, or was too large

@@ -66,10 +66,15 @@ async def run_apart(work: Callable[[], Awaitable[object]], cleanup_s: float | No
     With `cleanup_s`, asyncio cancels it in its own way. Work that waits for a thread needs AnyIO's shields instead.
     """
     attempt = _Attempt(work)
-    if cleanup_s is not None and sniffio.current_async_library() == "asyncio":
-        await _run_in_asyncio(attempt, cleanup_s)
-    else:
-        await _run_in_task_group(attempt)
+    try:
+        if cleanup_s is not None and sniffio.current_async_library() == "asyncio":
+            await _run_in_asyncio(attempt, cleanup_s)
+        else:
+            await _run_in_task_group(attempt)
+    except anyio.get_cancelled_exc_class() as cancellation:
+        if attempt.error is not None:  # a timeout reports where the job was
+            cancellation.__traceback__, attempt.error = attempt.error.__traceback__, None
+        raise
     return attempt.outcome()
 
 

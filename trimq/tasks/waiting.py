@@ -24,10 +24,11 @@ from trimq.client.model import EVERYTHING, Queue, Received
 from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff
-from trimq.errors import Denied, Disconnected, TrimqError
+from trimq.errors import BadRequest, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.tasks.result_feed import ResultFeed
 from trimq.tasks.results import Outcome, read_outcome
+from trimq.wire.body.jobs import CANCELLED, UNFINISHED
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import QueryMessageHeader
@@ -65,6 +66,8 @@ class _Waiter:
     unreachable: set[Queue] = field(default_factory=set)
     changed: anyio.Event = field(default_factory=anyio.Event)
     results: list[_Stored] = field(default_factory=list)
+    outdated: list[_Stored] = field(default_factory=list)
+    """Those of them that report a death, after which the job was retried or cancelled."""
     ending: JobStatus | None = None
     """The job's status, if it has ended without a result."""
     failure: TrimqError | None = None
@@ -73,7 +76,11 @@ class _Waiter:
     def result(self) -> _Stored | None:
         """A success stands, because a redriven job may have failed before. Another job under this id does not count."""
         results = sorted(self.results, key=lambda stored: (stored.is_fresh, stored.at_ms))
-        own = [stored for stored in results if stored.outcome.may_follow(results[0].outcome)]
+        own = [
+            stored
+            for stored in results
+            if stored.outcome.may_follow(results[0].outcome) and stored not in self.outdated
+        ]
         return next((stored for stored in own if stored.outcome.error is None), own[-1] if own else None)
 
 
@@ -148,17 +155,28 @@ class ResultReader:
         return None
 
     async def _has_result(self, waiter: _Waiter, route: Route) -> bool:
-        """An old error does not count until every replica group has been searched for the success of a redrive."""
+        """An old error counts only once every replica group has been searched, and if its job is still dead."""
         result = waiter.result
         if result is None:
             return False
         if result.is_fresh or result.outcome.error is None:
             return (waiter.searched | waiter.unreachable).issuperset(route.read_queues)
+        deaths = [each for each in waiter.results if each.outcome.error and not each.outcome.error.has_run]
         with suppress(TrimqError):
             if waiter.searched.issuperset(route.read_queues):
                 await self._client.instance.namesrv.require_all(self._topic)
-                return True
+                if result.outcome.error.has_run or not await self._was_changed(waiter.job):
+                    return True
+                waiter.outdated += deaths
         return False
+
+    async def _was_changed(self, job: str) -> bool:
+        """Return whether a job that has died was retried or cancelled. Raises `TrimqError` during an outage."""
+        try:
+            status = await self._status_of(job)
+            return status.state in (*UNFINISHED, JobState.DONE) or status.reason == CANCELLED
+        except (BadRequest, Denied):  # an older broker, or an account that only reads results
+            return False
 
     def _search(self, waiter: _Waiter, route: Route, tasks: anyio.abc.TaskGroup) -> None:
         new = [queue for queue in route.read_queues if queue not in waiter.searching]
@@ -213,7 +231,7 @@ class ResultReader:
         await self._client.instance.namesrv.require_all(self._topic)
         route = await self._routes.refresh(self._topic)
         responses = [await self._look_up(waiter, group.name) for group in (route.groups if route else ())]
-        is_final = status is not None and status.has_ended and all(responses) and not waiter.results
+        is_final = status is not None and status.has_ended and all(responses) and waiter.result is None
         return status if is_final else None
 
     async def _look_up(self, waiter: _Waiter, group: str) -> bool:

@@ -22,7 +22,6 @@ from trimq.wire.body.jobs import UNFINISHED, JobRow, JobState
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
-    from broker.consuming.consumer_groups import GroupMembers
     from broker.consuming.cursor import Cursors
     from broker.log.admission import Admission
     from broker.topics.resolver import Queues
@@ -40,7 +39,6 @@ class JobChanges:
         admission: Admission,
         queues: Queues,
         cursors: Cursors,
-        members: GroupMembers,
         notes: Notes,
         finder: Finder,
         judge: Callable[[], Judge],
@@ -49,13 +47,17 @@ class JobChanges:
         self._admission = admission
         self._queues = queues
         self._cursors = cursors
-        self._members = members
         self._notes = notes
         self._finder = finder
         self._judge = judge
 
-    async def cancel(self, group: str, topic: str, wanted: Wanted, *, also_dead: bool = True) -> list[Job]:
-        """Remove a job unless it is running. Return it as it is afterwards."""
+    async def cancel(
+        self, group: str, topic: str, wanted: Wanted, *, recall_refusal: str = "", also_dead: bool = True
+    ) -> list[Job]:
+        """Remove a job unless it is running. Return it as it is afterwards.
+
+        A delayed message is recalled for all groups, unless `recall_refusal` says why the caller may not.
+        """
         for _ in range(ROUNDS_MAX):
             reader = Reader.of(self._admission.view.tables, group, topic)
             jobs = await self._finder.find(reader, wanted)
@@ -63,7 +65,11 @@ class JobChanges:
             is_open = state in UNFINISHED or (also_dead and state is JobState.DEAD)
             if not is_open or state is JobState.RUNNING:
                 return jobs
-            self._require_popped(reader)
+            if state is JobState.SCHEDULED and jobs[0].row.storedIn == names.TIMER_TOPIC:
+                if recall_refusal:
+                    raise Refused(ResponseCode.NO_PERMISSION, f"cannot cancel a scheduled job: {recall_refusal}")
+            elif state is not JobState.DEAD:
+                self._require_popped(reader)
             self._cancel(reader._replace(gid=self._admission.ensure_group(group).gid), jobs[0])
             await self._admission.settle()
         raise Refused(ResponseCode.SYSTEM_BUSY, "the job keeps changing: try again")
@@ -136,7 +142,7 @@ class JobChanges:
     def _require_popped(self, reader: Reader) -> None:
         if bound_topic(self._admission.view.group(reader.group)):
             raise _refusal(f"consumer group {reader.group} reads lite topics")
-        if self._cursors.mode_of(reader.gid, reader.topic) == "pull" and self._members.consumer_ids(reader.group):
+        if self._cursors.mode_of(reader.gid, reader.topic) == "pull":
             raise _refusal(f"consumer group {reader.group} does not pop its messages, so its members may have it")
 
 

@@ -43,7 +43,6 @@ class Wanted(NamedTuple):
 
     text: str
     is_id: bool = True
-    since_ms: int = 0
     place: tuple[int, int] | None = None
     """The number of a logical queue and an offset in it, if a former owner stores the job."""
 
@@ -61,6 +60,11 @@ class Job(NamedTuple):
     copies: Sequence[Copy]
     """All, oldest first."""
 
+    @property
+    def is_untried(self) -> bool:
+        state = self.row.state
+        return state in UNFINISHED and self.row.attempt <= (state is JobState.RUNNING) and len(self.copies) == 1
+
 
 class Finder:
     """Reads jobs from the applied state of one replica. Methods raise `OSError`, `StoreError` or `Refused`."""
@@ -74,19 +78,30 @@ class Finder:
         self._notes = notes
         self._judge = judge
 
-    async def find(self, reader: Reader, wanted: Wanted, *, notes_max: int = NOTES_MAX) -> list[Job]:
+    async def find(self, reader: Reader, wanted: Wanted) -> list[Job]:
         """Return the jobs, in the order in which they were stored."""
-        positions = await self._positions(reader, wanted)
+        positions = await self._positions(reader, [wanted.text], 0)
         for _ in range(ROUNDS_MAX):
-            found = self._judged(reader, await self._copies(reader, wanted, positions))
+            found = self._judged(reader, await self._copies(reader, wanted, positions[0]))
             if all(job.row.state in UNFINISHED for job in found):
                 break
-            before, positions = positions, await self._positions(reader, wanted)
+            before, positions = positions, await self._positions(reader, [wanted.text], 0)
             if positions == before:  # otherwise a copy has ended in one that the lookup was too early for
                 break
         else:
             raise Refused(ResponseCode.SYSTEM_BUSY, "the job keeps changing: try again")
-        return [await self.with_notes(reader, job, notes_max) for job in found]
+        return await self.with_notes(reader, found, NOTES_MAX)
+
+    async def decided_by(self, reader: Reader, ended: Sequence[Copy]) -> list[Job]:
+        """Return the jobs of those copies that have not ended in a later one. Their notes are still to be added."""
+        ended, jobs = [copy for copy in ended if id_of(copy.record)], list[Job]()
+        since_ms = min((copy.record.store_ms for copy in ended), default=0)
+        all_positions = await self._positions(reader, [id_of(copy.record) for copy in ended], since_ms)
+        for copy, positions in zip(ended, all_positions, strict=True):
+            others = [each for each in positions if each != copy.record.position]
+            copies = await self._copies_at(reader, Wanted(id_of(copy.record)), others)
+            jobs += [job for job in self._judged(reader, [*copies, copy]) if job.copy is copy]
+        return jobs
 
     async def newest_with(self, reader: Reader, key: str) -> Wanted | None:
         """Return what finds the job that was last sent with a key."""
@@ -109,14 +124,17 @@ class Finder:
             found.append(Job(replace(row, sentMs=of_job[0].record.born_ms), copy, of_job))
         return found
 
-    async def with_notes(self, reader: Reader, job: Job, most: int) -> Job:
+    async def with_notes(self, reader: Reader, jobs: Sequence[Job], most: int) -> list[Job]:
         """Add the newest failures, and tell a cancellation from a success."""
-        row, first = job.row, job.copies[0].record
-        is_untried = row.state in UNFINISHED and row.attempt <= (row.state is JobState.RUNNING) and len(job.copies) == 1
-        if is_untried:
-            return job
-        since_ms = first.store_ms if first.topic == reader.topic.encode() else 0
-        notes = await self._notes.of_job(reader.gid, reader.topic, row.id, since_ms=since_ms, most=most)
+        tried = [job for job in jobs if not job.is_untried]
+        firsts = [job.copies[0].record for job in tried]
+        since_ms = min((each.store_ms if each.topic == reader.topic.encode() else 0 for each in firsts), default=0)
+        ids = [job.row.id for job in tried]
+        notes = iter(await self._notes.of_jobs(reader.gid, reader.topic, ids, since_ms=since_ms, most=most))
+        return [job if job.is_untried else self._with_notes(reader, job, next(notes), most) for job in jobs]
+
+    def _with_notes(self, reader: Reader, job: Job, notes: Sequence[Note], most: int) -> Job:
+        row = job.row
         failures = [note.failure for note in notes if note.failure is not None]
         letters = (copy.record for copy in job.copies if copy.record.topic.decode() == names.dlq_topic(reader.group))
         failures = sorted([*reversed(failures), *map(_last_failure, letters)], key=lambda failure: failure.atMs)[-most:]
@@ -144,23 +162,27 @@ class Finder:
     # --- looking up
 
     def _topics(self, reader: Reader) -> list[Topic]:
-        wanted = names.dlq_topic(reader.group), *reversed(reader.queued_in), names.TIMER_TOPIC, DELAY_TOPIC
+        wanted = *reader.stored_in, names.TIMER_TOPIC, DELAY_TOPIC
         return [topic for name in wanted if (topic := self._state.topics.get(name.encode())) is not None]
 
-    async def _positions(self, reader: Reader, wanted: Wanted) -> list[int]:
-        key, found = wanted.text.encode(errors="replace"), list[int]()
-        deleted = [tid for name, tid in self._state.rows.single(DELETED_TOPICS) or () if name == reader.topic]
-        for tid in *(topic.tid for topic in self._topics(reader)), *deleted:
-            found += await self._store.query_key(tid, key, wanted.since_ms, FOREVER_MS, COPIES_MAX)
-        return found
+    async def _positions(self, reader: Reader, words: Sequence[str], since_ms: int) -> list[list[int]]:
+        """Return, for each id or key, the positions that the key index has for it."""
+        tids = [topic.tid for topic in self._topics(reader)]
+        tids += [tid for name, tid in self._state.rows.single(DELETED_TOPICS) or () if name in reader.stored_in]
+        keys = [(tid, word.encode(errors="replace")) for word in words for tid in tids]
+        found = iter(await self._store.query_keys(keys, since_ms, FOREVER_MS, COPIES_MAX))
+        return [[position for _ in tids for position in next(found)] for _ in words]
 
-    async def _copies(self, reader: Reader, wanted: Wanted, positions: Sequence[int]) -> list[Copy]:
+    async def _copies_at(self, reader: Reader, wanted: Wanted, positions: Sequence[int]) -> list[Copy]:
         records = []
         for position in positions:
             await trio.lowlevel.checkpoint()
             if (record := await record_at(self._store, position)) is not None and wanted.matches(record):
                 records.append(record)
-        copies = [copy for record in records if (copy := self.copy_of(reader, record)) is not None]
+        return [copy for record in records if (copy := self.copy_of(reader, record)) is not None]
+
+    async def _copies(self, reader: Reader, wanted: Wanted, positions: Sequence[int]) -> list[Copy]:
+        copies = await self._copies_at(reader, wanted, positions)
         if wanted.place is not None and (topic := self._state.topics.get(reader.topic.encode())) is not None:
             moved = await self.copy_at(reader, key_of(topic.tid, wanted.place[0] & 0xFFFF), wanted.place[1])
             copies += [moved] if moved is not None and wanted.matches(moved.record) else []

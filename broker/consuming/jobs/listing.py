@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.consuming.jobs.finding import Finder, Job, Wanted
+from broker.consuming.jobs.finding import Finder, Job
 from broker.consuming.jobs.notes import Notes, record_at
-from broker.consuming.jobs.states import Copy, Judge, Reader, behind, closed_letters, id_of
+from broker.consuming.jobs.states import Copy, Judge, Reader, behind, closed_letters
 from broker.deferred.delay_routing import due_of
 from broker.metadata.leases import LeaseState
-from broker.metadata.skips import Cause, gaps
+from broker.metadata.skips import gaps
 from trimq.message import names
 from trimq.wire.body.jobs import UNFINISHED, JobState
 
@@ -95,34 +95,25 @@ class Lister:
         for source in sources:
             source.head = await source.read(source.items[0])
         jobs, size = list[Job](), 0
-        for _ in range(most):
-            if not (sources := [source for source in sources if source.items]):
-                break
-            source = (min if is_ascending else max)(sources, key=lambda source: source.time_ms)
-            copy = source.head
-            source.items.popleft()
-            if copy is None and not is_ascending:  # the older ones have left the log too
-                source.items.clear()
-            source.head = await source.read(source.items[0]) if source.items else None
-            if copy is not None and (job := await self._job(reader, state, copy)) is not None:
-                jobs.append(job)
-            size += 0 if copy is None else copy.record.size
-            if len(jobs) >= limit or size >= PAGE_BYTES:
-                break
-            await trio.lowlevel.checkpoint()
+        while (wanted := min(limit - len(jobs), most)) and size < PAGE_BYTES and any(each.items for each in sources):
+            copies = list[Copy]()
+            while len(copies) < wanted and most and size < PAGE_BYTES and any(each.items for each in sources):
+                most -= 1
+                if (copy := await _take_next(sources, is_ascending=is_ascending)) is not None:
+                    copies.append(copy)
+                    size += copy.record.size
+            jobs += await self._jobs(reader, state, copies)
         return jobs, {source.key: source.items[0] for source in sources if source.items}
 
-    async def _job(self, reader: Reader, state: JobState, copy: Copy) -> Job | None:
-        if not reader.owns(copy.record) or self._state.topics.is_orphan(copy.record):
-            return None
-        if state in (JobState.DONE, JobState.GONE):  # only its later copies and its notes can tell
-            wanted = Wanted(id_of(copy.record), since_ms=copy.record.store_ms)
-            found = await self._finder.find(reader, wanted, notes_max=2) if wanted.text else []
-            return next((job for job in found if job.row.state is state and job.copy[1:] == copy[1:]), None)
-        job = Job(self._judge().row(reader, copy), copy, [copy])
-        if job.row.state is not state:
-            return None
-        return await self._finder.with_notes(reader, job, 1)
+    async def _jobs(self, reader: Reader, state: JobState, copies: Sequence[Copy]) -> list[Job]:
+        copies = [each for each in copies if reader.owns(each.record) and not self._state.topics.is_orphan(each.record)]
+        if state in (JobState.DONE, JobState.GONE):  # only their later copies and their notes can tell
+            jobs = await self._finder.decided_by(reader, copies)
+        else:
+            judge = self._judge()
+            jobs = [Job(judge.row(reader, copy), copy, [copy]) for copy in copies]
+        jobs = await self._finder.with_notes(reader, jobs, 2)
+        return [job for job in jobs if job.row.state is state]
 
     async def _sources(
         self, reader: Reader, state: JobState, starts: Mapping[int, int] | None, most: int
@@ -157,7 +148,7 @@ class Lister:
             done, marks = closed_letters(self._state.tables, reader.group, queue.key)
             return (offset for offset in _downwards([(max(first, done), end)], start) if offset not in marks)
         if state is JobState.GONE:
-            skipped = [(low, high) for low, high, cause in cursor.skips.ranges if cause is not Cause.UNCLEAR]
+            skipped = [(low, high) for low, high, cause in cursor.skips.ranges if cause.is_certain]
             return _downwards([*skipped, (cursor.next, first)], start)
         if state is JobState.DONE:
             return _finished(cursor, start)
@@ -182,11 +173,22 @@ class Lister:
         return await self._copy_at(reader, note.cancellation.position) or await self._copy_at(reader, position)
 
 
+async def _take_next(sources: Sequence[_Source], *, is_ascending: bool) -> Copy | None:
+    source = (min if is_ascending else max)((each for each in sources if each.items), key=lambda each: each.time_ms)
+    copy = source.head
+    source.items.popleft()
+    if copy is None and not is_ascending:  # the older ones have left the log too
+        source.items.clear()
+    source.head = await source.read(source.items[0]) if source.items else None
+    await trio.lowlevel.checkpoint()
+    return copy
+
+
 def _downwards(ranges: list[tuple[int, int]], start: int) -> Iterator[int]:
     for first, end in reversed(ranges):
         yield from range(min(start, end - 1), first - 1, -1)
 
 
 def _finished(cursor: Cursor, start: int) -> Iterator[int]:
-    lease_of, skipped = cursor.lookup(), [skip[:2] for skip in cursor.skips.ranges]
-    return (offset for offset in _downwards([*gaps(0, cursor.next, skipped)], start) if lease_of(offset) is None)
+    for first, end in reversed([*gaps(0, cursor.next, [skip[:2] for skip in cursor.skips.ranges])]):
+        yield from cursor.without_lease(first, min(start + 1, end))

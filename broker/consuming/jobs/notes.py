@@ -94,21 +94,24 @@ class Notes:
         self._admission.put_batch(messages, response, ops=ops)
         self._cursors.written(change)
 
-    async def of_job(self, gid: int, topic: str, id: str, *, since_ms: int, most: int) -> list[Note]:
-        """Return a job's newest notes, newest first. Raises `OSError`."""
-        notes = [await self.at(position) for position in await self._positions(_job_key(gid, id), since_ms, most)]
-        return [note for note in notes if note is not None and (note.gid, note.topic, note.id) == (gid, topic, id)]
+    async def of_jobs(self, gid: int, topic: str, ids: Sequence[str], *, since_ms: int, most: int) -> list[list[Note]]:
+        """Return each job's newest notes, newest first. Raises `OSError`."""
+        found, keys = list[list[Note]](), [_job_key(gid, id) for id in ids]
+        for id, positions in zip(ids, await self._positions(keys, since_ms, most), strict=True):
+            notes = [await self.at(position) for position in positions]
+            found.append([note for note in notes if note and (note.gid, note.topic, note.id) == (gid, topic, id)])
+        return found
 
     async def cancellations(self, gid: int, *, before: int, most: int) -> list[int]:
         """Return the positions of the notes that may be a group's cancellations, newest first."""
-        return await self._positions(_cancellations_key(gid), 0, most, before)
+        return (await self._positions([_cancellations_key(gid)], 0, most, before))[0]
 
     async def at(self, position: int) -> Note | None:
         record = await record_at(self._store, position)
         return _decode(record.body) if record is not None and record.topic == _TOPIC else None
 
-    async def _positions(self, key: bytes, since_ms: int, most: int, before: int = 1 << 64) -> list[int]:
+    async def _positions(self, keys: list[bytes], since_ms: int, most: int, before: int = 1 << 64) -> list[list[int]]:
         topic = self._admission.state.topics.get(_TOPIC)
         if topic is None:
-            return []
-        return await self._store.query_key(topic.tid, key, since_ms, FOREVER_MS, most, before)
+            return [[] for _ in keys]
+        return await self._store.query_keys([(topic.tid, key) for key in keys], since_ms, FOREVER_MS, most, before)

@@ -87,6 +87,7 @@ class JobRequests(Component):
         screen: Callable[[Found, str, str], Found] | None,
     ) -> None:
         self._state = state = admission.state
+        self._config = config
         self._replicator = replicator
         self._access = access
         self._peers = peers
@@ -111,7 +112,7 @@ class JobRequests(Component):
         self._lister = Lister(state, store, queues, notes, finder, timers, applied)
         self.counts = JobCounts(state, queues, cursors, subscriptions, backlog, members, statistics, finder, timers)
         self.changes = JobChanges(
-            admission, queues, cursors, members, notes, finder, lambda: judge(admission.view.tables, cursors.at)
+            admission, queues, cursors, notes, finder, lambda: judge(admission.view.tables, cursors.at)
         )
 
     @route(RequestCode.GET_JOBS, pool="query", right=SEE_TOPIC)
@@ -156,10 +157,16 @@ class JobRequests(Component):
         if not header.id:
             raise Refused(ResponseCode.INVALID_PARAMETER, "a change needs the id of a job")
         reader = await self._reader(request, header.consumer_group, header.topic)
-        change = self.changes.cancel if header.action == "cancel" else self.changes.retry
+        cancel = partial(self.changes.cancel, recall_refusal=self._recall_refusal(request, reader.topic))
+        change = cancel if header.action == "cancel" else self.changes.retry
         with _reading():
             jobs = await change(reader.group, reader.topic, _wanted(header))
         return self._respond(request, reader, jobs, header.body_max)
+
+    def _recall_refusal(self, request: Request, topic: str) -> str:
+        if not self._config.recall:
+            return "recalling messages is disabled (recallMessageEnable)"
+        return "" if self._access.sees(request, TOPIC, topic, (PUB,)) else f"the account may not send to topic {topic}"
 
     async def _reader(self, request: Request, group: str, topic: str, *, is_listing: bool = False) -> Reader:
         """Who sends a task's jobs may ask for each of them. All else needs the right to see the group."""

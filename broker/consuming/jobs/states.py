@@ -62,6 +62,11 @@ class Reader(NamedTuple):
         """The topics from which it gets messages."""
         return self.topic, names.retry_topic(self.group, self.topic), names.retry_topic(self.group)
 
+    @property
+    def stored_in(self) -> tuple[str, ...]:
+        """The topics that can have a job's copies, beside those of timers: its dead letters, and then as above."""
+        return names.dlq_topic(self.group), *reversed(self.queued_in)
+
     def owns(self, record: Record) -> bool:
         """Return whether a record is a message of the topic, or a copy of one for this group."""
         stored_in = record.topic.decode()
@@ -199,6 +204,8 @@ class Judge:
         is_rewritten = self.index.in_block(key_of(queue.topic.tid, record.queue_id), record.queue_offset)
         if cause is Cause.UNCLEAR or (is_rewritten and not queue.topic.deletes_oldest_first):
             return replace(row, reason=_TOO_OLD)
+        if cause is Cause.RUNNING:
+            return replace(row, reason="a worker had it when the group was reset", attempt=row.attempt + 1)
         if cause is Cause.UNDELIVERED and self._has_expired(record):
             return _gone(row, _EXPIRED)
         if reason := self._why_unwanted(reader, record):

@@ -194,7 +194,10 @@ async def _change(
     if bool(jobs) == bool(state):
         fail("name some jobs, or pass --all STATE", 2)
     if state is None:
-        ids = [_only(await _named(admin, task, group, job), job).id for job in jobs]
+        try:
+            ids = [_only(await _named(admin, task, group, job), job).id for job in jobs]
+        except NoRoute as error:
+            raise NoRoute(f"nothing was {done}: {error.message}", advice=error.advice) from None
     else:
         listed = await _listed(admin, task, group, state, None)
         ids = [job.id for job in (reversed(listed) if state == "dead" else listed)]
