@@ -13,7 +13,7 @@ member which pulls has finished past its committed offset count unless its hold 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -161,6 +161,14 @@ class Backlog:
         if found and topic.name == names.retry_topic(group.name):
             found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
         return found
+
+    async def dead_letters(
+        self, group: str, queue: Queue, topic: str, first: int, closed: Sequence[int], budget: ScanBudget
+    ) -> int:
+        """Count the dead letters that came from one topic, from an offset on, without these ascending ones."""
+        wanted = self._origin_filter([topic.encode()])
+        count, _ = await self._counts.count(group, queue, wanted, first, queue.bounds()[1], budget)
+        return count - len(await self._counts.select(group, queue, wanted, closed, budget) if closed else ())
 
     async def unprocessed(self, topic: Topic, spans: Iterable[tuple[Queue, int, int]]) -> Unprocessed:
         """Count the unprocessed messages in the spans `(queue, first, end)`, using the largest backlog in each.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import heapq
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import compress, islice, repeat
+from itertools import compress, islice, pairwise, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -68,6 +68,12 @@ class _Run:
         for column in self.dues, self.offsets, self.positions:
             column[:] = array("q", compress(column, kept))
 
+    def remove(self, indexes: Sequence[int]) -> None:
+        """Remove the messages at these ascending indexes."""
+        for column in (self.dues, self.offsets, self.positions) if indexes else ():
+            between = pairwise((-1, *indexes, len(column)))
+            column[:] = array("q", b"".join(column[before + 1 : after].tobytes() for before, after in between))
+
     def following(self, start: tuple[int, int]) -> Iterator[tuple[int, int]]:
         def pair(at: int) -> tuple[int, int]:
             return self.dues[at], self.positions[at]
@@ -113,10 +119,10 @@ class DelayedMessages:
         if kind.is_timed:
             done = timers.done(kind.queue)
             run.drop_through(done.due_ms, done.offset)
-            is_any_cancelled = bool(timers.cancelled) and any(
-                map(timers.cancelled.__contains__, zip(repeat(kind.queue), run.offsets))
-            )
-            if is_any_cancelled or min(run.offsets, default=done.start) < done.start:
+            if timers.cancelled:
+                are_cancelled = map(timers.cancelled.__contains__, zip(repeat(kind.queue), run.offsets))
+                run.remove([*compress(range(len(run.offsets)), are_cancelled)])
+            if min(run.offsets, default=done.start) < done.start:
                 run.keep(lambda due_ms, offset, _: timers.waits(kind.queue, due_ms, offset))
         else:
             run.drop_through(0, self._delivered(kind.queue) - 1)

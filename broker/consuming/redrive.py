@@ -13,7 +13,7 @@ from typing import Final
 from broker.auth.rights import REDRIVE_MARKS
 from broker.hooks import Component
 from broker.log.admission import Admission
-from broker.metadata.ops import Op
+from broker.metadata.ops import OffsetsPut, Op, queue_of, tid_of
 from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.tables import Tables
 from broker.server.request import Refused, Request
@@ -54,14 +54,14 @@ class RedriveMarks(Component):
             self._queues.resolve(topic, header.queue_id),
             self._admission.ensure_group(header.consumer_group).gid,
         )
-        op, marks = marking(view.tables, gid, queue, added)
+        ops, marks = marking(view.tables, gid, queue, added)
         if added:
-            await self._admission.apply([op])
+            await self._admission.apply(ops)
         return request.success(body=encode_body(marks))
 
 
-def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tuple[Op, list[int]]:
-    """Return the op that adds marks, and all marks after it. Raises `Refused`."""
+def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tuple[list[Op], list[int]]:
+    """Return the ops that add marks, and all marks. The offset moves over those that follow it. Raises `Refused`."""
     first, end = queue.bounds()
     if not all(0 <= offset < end for offset in added):
         raise Refused(
@@ -70,9 +70,11 @@ def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tup
     floor = max(first, tables.offsets.get(gid, queue.key) or 0)
     known = tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
     marks = sorted(offset for offset in {*known, *added} if offset >= floor)
-    if len(marks) > MARKS_MAX:
+    passed = next((count for count, offset in enumerate(marks) if offset != floor + count), len(marks))
+    if len(marks) - passed > MARKS_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
             f"at most {REDRIVE_MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
         )
-    return REDRIVEN.put((gid, queue.key), marks), marks
+    moved = [OffsetsPut([(gid, tid_of(queue.key), queue_of(queue.key), floor + passed)])] if passed else []
+    return [*moved, REDRIVEN.put((gid, queue.key), marks[passed:])], marks

@@ -4,6 +4,7 @@ import json
 import logging
 from collections import Counter
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -254,6 +255,19 @@ async def test_a_dead_job_is_found_and_retried_after_the_log_has_moved_on(cluste
         broken.clear()
         assert await mq.admin.retry_job("bill", dead.id)
         assert await dead.result(timeout=10) == "fail"
+        await turn_the_log_over(cluster.sim, mq)
+        assert (await dead.status()).state == "unknown"
+
+
+@in_cluster(groups=1, retention_s=20, auto_create_topic=True)
+async def test_all_jobs_that_are_older_than_the_log_are_found(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.sending():
+        jobs = [await bill.send("ok") for _ in range(8)]
+        await turn_the_log_over(cluster.sim, mq)
+        with patch("broker.consuming.jobs.finding.KEPT_BYTES_MAX", 1):
+            assert [(await job.status()).state for job in jobs] == ["waiting"] * 8
+            assert [await job.cancel() for job in jobs] == [True] * 8
 
 
 @in_cluster()
@@ -524,3 +538,30 @@ async def test_the_message_of_a_push_group_is_not_cancelled_while_its_members_ar
     sent = await mq.send("t", "x")
     with pytest.raises(BadRequest, match="does not pop"):
         await mq.admin.cancel_job("t", sent.id, group="g")
+
+
+@in_cluster(groups=1)
+async def test_dead_letters_count_for_the_topic_that_they_came_from(cluster, mq):
+    for topic in "ab":
+        await mq.admin.create_topic(topic, queues=1)
+    sent = [await mq.send("a", "x") for _ in range(3)]
+    async with mq.pop({"a": Tag("*"), "b": Tag("*")}, group="g", start=Start.FIRST) as jobs:
+        for _ in sent:
+            async with await anext(jobs):
+                raise DeadLetter
+    assert await mq.admin.cancel_job("a", sent[1].id, group="g")
+    assert {task.topic: task.dead for task in await mq.admin.tasks()} == {"a": 2, "b": 0}
+
+
+@in_cluster(groups=1)
+async def test_any_number_of_dead_jobs_is_retried_oldest_first(cluster, mq):
+    app, bill, _, broken = shop(cluster.connect)
+    async with app.open():
+        for _ in range(6):
+            await bill.send("die")
+        await trio.sleep(5)
+        broken.clear()
+        with patch("broker.consuming.redrive.MARKS_MAX", 2):
+            assert (await cluster.command("job", "retry", "bill", "--all", "dead", "--yes")).ok
+        await trio.sleep(5)
+    assert list((await states(mq)).values()) == ["done"] * 6

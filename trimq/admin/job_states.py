@@ -136,20 +136,27 @@ class JobQuery:
         with suppress(NoRoute):
             hosts = [group.name for group in (await self.instance.routes.whole(self.topic)).groups]
 
+        cursors: dict[str, str] = {}
+
         async def ask(name: str) -> list[_Answer]:
+            asked = replace(header, cursor=cursors.pop(name, ""))
             try:
-                rows = (await self.request(name, RequestCode.GET_JOBS, header)).rows
+                response = await self.request(name, RequestCode.GET_JOBS, asked)
             except (BadRequest, Denied):
                 raise
             except TrimqError as error:
                 outages.append(error)
                 return []
-            return [_Answer(name, row, header) for row in rows]
+            cursors.update({name: response.cursor} if response.cursor else {})
+            return [_Answer(name, row, asked) for row in response.rows]
 
-        answers = [answer for of_group in await in_parallel(hosts, ask) for answer in of_group]
-        if not answers:  # the others may have had the topic before its deletion, which its dead letters outlive
-            others = sorted(cluster.brokerAddrTable.keys() - hosts)
-            answers = [answer for of_group in await in_parallel(others, ask) for answer in of_group]
+        async def ask_each(names: Sequence[str]) -> list[_Answer]:
+            return [answer for of_group in await in_parallel(names, ask) for answer in of_group]
+
+        # The others may have had the topic before its deletion, which its dead letters outlive.
+        answers = await ask_each(hosts) or await ask_each(sorted(cluster.brokerAddrTable.keys() - hosts))
+        while cursors and all(each.row.state is JobState.UNKNOWN for each in answers):
+            answers += await ask_each(sorted(cursors))
         return answers, next(iter(outages), None)
 
 

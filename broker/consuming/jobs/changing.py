@@ -13,7 +13,6 @@ from broker.consuming.redrive import marking
 from broker.deferred.delay import DELAY_TOPIC
 from broker.log.requests import Refused
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import OffsetsPut, queue_of, tid_of
 from broker.metadata.timers import CANCELLED_MAX, TimerCancel
 from trimq.message import names
 from trimq.message.imports import redrive_group
@@ -101,11 +100,7 @@ class JobChanges:
         queue = self._queues.find(copy.key)
         assert queue is not None, "it has just been judged"
         gid = self._admission.ensure_group(redrive_group(reader.group)).gid
-        tables = self._admission.view.tables
-        if copy.offset == max(queue.bounds()[0], tables.offsets.get(gid, copy.key) or 0):  # marks are limited
-            change.ops.append(OffsetsPut([(gid, tid_of(copy.key), queue_of(copy.key), copy.offset + 1)]))
-        else:
-            change.ops.append(marking(tables, gid, queue, [copy.offset])[0])
+        change.ops += marking(self._admission.view.tables, gid, queue, [copy.offset])[0]
 
     def _recall(self, change: Change, row: JobRow) -> None:
         if row.storedIn == DELAY_TOPIC:

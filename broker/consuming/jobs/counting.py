@@ -102,18 +102,22 @@ class JobCounts:
             waiting=counts["waiting"],
             running=counts["running"],
             retrying=counts["retrying"],
-            dead=self._dead(reader),
+            dead=await self._dead(reader, budget),
             oldestMs=min(times, default=0),
             perSecond=self._statistics.finished_per_s(reader.topic, reader.group),
             workers=tuple(self._members.consumer_ids(reader.group)),
         )
 
-    def _dead(self, reader: Reader) -> int:
+    async def _dead(self, reader: Reader, budget: ScanBudget) -> int:
         topic, count = self._state.topics.get(names.dlq_topic(reader.group).encode()), 0
         for queue in () if topic is None else self._queues.served(topic):
             done, marks = closed_letters(self._state.tables, reader.group, queue.key)
             first = max(done, queue.bounds()[0])
-            count += queue.count_from(first) - sum(offset >= first for offset in marks)
+            closed = sorted(offset for offset in marks if offset >= first)
+            if len([*self._state.tables.subscriptions.topics(reader.gid)]) > 1:
+                count += await self._backlog.dead_letters(reader.group, queue, reader.topic, first, closed, budget)
+            else:
+                count += queue.count_from(first) - len(closed)
         return count
 
 

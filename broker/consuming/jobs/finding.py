@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -33,8 +33,8 @@ __all__ = ["Finder", "Job", "Wanted"]
 COPIES_MAX: Final = 32
 """The most records with one key that are read in one topic, newest first."""
 NOTES_MAX: Final = 32
-KEPT_BYTES_MAX: Final = 256 << 20
-"""How much is searched of the jobs that are older than the log's retention, and so than the key index."""
+KEPT_BYTES_MAX: Final = 32 << 20
+"""How much one request searches of the jobs that are older than the log's retention, and so than the key index."""
 ROUNDS_MAX: Final = 8
 
 
@@ -45,6 +45,8 @@ class Wanted(NamedTuple):
     is_id: bool = True
     place: tuple[int, int] | None = None
     """The number of a logical queue and an offset in it, if a former owner stores the job."""
+    kept: Sequence[Copy] = ()
+    """The copies that `Finder.search_kept` has found."""
 
     def matches(self, record: Record) -> bool:
         if id_of(record) == self.text:
@@ -163,7 +165,8 @@ class Finder:
 
     def _topics(self, reader: Reader) -> list[Topic]:
         wanted = *reader.stored_in, names.TIMER_TOPIC, DELAY_TOPIC
-        return [topic for name in wanted if (topic := self._state.topics.get(name.encode())) is not None]
+        topics = [topic for name in wanted if (topic := self._state.topics.get(name.encode())) is not None]
+        return [topic for topic in topics if any(map(self._store.queues.next_offset, topic.keys()))]
 
     async def _positions(self, reader: Reader, words: Sequence[str], since_ms: int) -> list[list[int]]:
         """Return, for each id or key, the positions that the key index has for it."""
@@ -186,7 +189,7 @@ class Finder:
         if wanted.place is not None and (topic := self._state.topics.get(reader.topic.encode())) is not None:
             moved = await self.copy_at(reader, key_of(topic.tid, wanted.place[0] & 0xFFFF), wanted.place[1])
             copies += [moved] if moved is not None and wanted.matches(moved.record) else []
-        return copies or await self._search_kept(reader, wanted)
+        return [*copies, *wanted.kept]
 
     def copy_of(self, reader: Reader, record: Record) -> Copy | None:
         """Return a record of the local log as a copy, if it is the reader's."""
@@ -207,22 +210,31 @@ class Finder:
         record = next((record for part in found.parts for record in unpack_records(part)), None)
         return Copy(record, key, offset) if record is not None and record.queue_offset == offset else None
 
-    async def _search_kept(self, reader: Reader, wanted: Wanted) -> list[Copy]:
-        """Search the unfinished jobs that were rewritten. A dead letter may stay for weeks."""
+    def kept_queues(self, reader: Reader) -> dict[int, int]:
+        """Return the first offsets of the queues with unfinished jobs that were rewritten, by key."""
+        tids = {topic.tid for topic in self._topics(reader)}
+        keys = [key for key, blocks in self._state.compacted.items() if blocks.is_kept and tid_of(key) in tids]
+        return {key: self._store.queues.first_offset(key) for key in keys}
+
+    async def search_kept(
+        self, reader: Reader, wanted: Wanted, starts: Mapping[int, int]
+    ) -> tuple[Wanted, dict[int, int]]:
+        """Search a part of those queues. Return `wanted` with the copies found, and the `starts` of the rest."""
         text, budget, found = wanted.text.encode(errors="replace"), KEPT_BYTES_MAX, list[Copy]()
-        index, order = self._store.queues, [topic.tid for topic in self._topics(reader)]
-        keys = [key for key, blocks in self._state.compacted.items() if blocks.is_kept and tid_of(key) in order]
-        for key in sorted(keys, key=lambda key: order.index(tid_of(key))):
-            offset = index.first_offset(key)
-            while budget > 0 and index.is_kept(key, offset) and len(found) < COPIES_MAX:
-                read = await self._store.get_from_disk(key, offset, READ_COUNT, READ_BYTES, None)
-                data, offset = b"".join(read.parts), max(read.next_offset, offset + 1)
-                budget -= len(data) + 1
-                for record in unpack_records(data) if text in data else ():
-                    if wanted.matches(record) and (copy := self.copy_of(reader, record)) is not None:
-                        found.append(copy)
-                await trio.lowlevel.checkpoint()
-        return found
+        rest = {key: max(first, starts[key]) for key, first in self.kept_queues(reader).items() if key in starts}
+        while rest and budget > 0 and len(found) < COPIES_MAX:
+            key, offset = next(iter(rest.items()))
+            if not self._store.queues.is_kept(key, offset):
+                del rest[key]
+                continue
+            read = await self._store.get_from_disk(key, offset, READ_COUNT, READ_BYTES, None)
+            data, rest[key] = b"".join(read.parts), max(read.next_offset, offset + 1)
+            budget -= len(data) + 1
+            for record in unpack_records(data) if text in data else ():
+                if wanted.matches(record) and (copy := self.copy_of(reader, record)) is not None:
+                    found.append(copy)
+            await trio.lowlevel.checkpoint()
+        return wanted._replace(kept=found), rest
 
 
 def _have_one_body(first: Record, second: Record) -> bool:

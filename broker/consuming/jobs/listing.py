@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Lister"]
 
-EXAMINED_PER_JOB: Final = 3
+EXAMINED_PER_JOB: Final = 2
 """A page ends early once it has read this many times its limit. Some copies turn out to be in another state."""
 PAGE_BYTES: Final = 16 << 20
 _LAST: Final = 1 << 62

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -121,8 +121,9 @@ class JobRequests(Component):
         header = JobHeader.from_ext(request.ext)
         reader = await self._reader(request, header.consumer_group, header.topic)
         with _reading():
-            jobs = await self._finder.find(reader, _wanted(header))
-        return self._respond(request, reader, jobs, header.body_max)
+            wanted, starts = await self._wanted(reader, header)
+            jobs = await self._finder.find(reader, wanted)
+        return self._respond(request, reader, jobs, header.body_max, starts)
 
     @route(RequestCode.LIST_JOBS, pool="query", right=SEE_TOPIC)
     async def list_page(self, request: Request) -> bytes:
@@ -133,8 +134,7 @@ class JobRequests(Component):
         reader = await self._reader(request, header.consumer_group, header.topic, is_listing=True)
         with _reading():
             jobs, starts = await self._lister.page(reader, header.state, header.limit, _read_cursor(header.cursor))
-        cursor = ",".join(f"{key}:{start}" for key, start in starts.items())
-        return self._respond(request, reader, jobs, header.body_max, cursor)
+        return self._respond(request, reader, jobs, header.body_max, starts)
 
     @route(RequestCode.COUNT_JOBS, pool="query", right=LOGIN)
     async def count(self, request: Request) -> bytes:
@@ -160,8 +160,19 @@ class JobRequests(Component):
         cancel = partial(self.changes.cancel, recall_refusal=self._recall_refusal(request, reader.topic))
         change = cancel if header.action == "cancel" else self.changes.retry
         with _reading():
-            jobs = await change(reader.group, reader.topic, _wanted(header))
-        return self._respond(request, reader, jobs, header.body_max)
+            wanted, _ = await self._wanted(reader, header)
+            jobs = await change(reader.group, reader.topic, wanted)
+        return self._respond(request, reader, jobs, header.body_max, {})
+
+    async def _wanted(self, reader: Reader, header: JobHeader) -> tuple[Wanted, dict[int, int]]:
+        """Also return where the search of jobs too old for the key index goes on. Only a cursor starts it."""
+        if bool(header.id) == bool(header.key):
+            raise Refused(ResponseCode.INVALID_PARAMETER, "name a job by either its id or a key")
+        place = None if header.queue_id is None else (header.queue_id, header.offset)
+        wanted = Wanted(header.id or header.key, is_id=bool(header.id), place=place)
+        if (starts := _read_cursor(header.cursor)) is None:
+            return wanted, self._finder.kept_queues(reader)
+        return await self._finder.search_kept(reader, wanted, starts)
 
     def _recall_refusal(self, request: Request, topic: str) -> str:
         if not self._config.recall:
@@ -185,7 +196,9 @@ class JobRequests(Component):
         await self._replicator.barrier()
         return Reader.of(self._state.tables, group, topic)
 
-    def _respond(self, request: Request, reader: Reader, jobs: Sequence[Job], body_max: int, cursor: str = "") -> bytes:
+    def _respond(
+        self, request: Request, reader: Reader, jobs: Sequence[Job], body_max: int, starts: Mapping[int, int]
+    ) -> bytes:
         """Bodies and keys are for those who may read the topic. Failures also need the right to use the group."""
         may_read = self._access.sees(request, TOPIC, reader.topic, (SUB,))
         may_use = may_read and self._access.sees(request, GROUP, reader.group, (SUB,))
@@ -202,6 +215,7 @@ class JobRequests(Component):
             if not (is_shown and may_use):
                 row = replace(row, failures=())
             rows.append(row if may_use or self._access.sees(request, GROUP, reader.group) else replace(row, worker=""))
+        cursor = ",".join(f"{key}:{start}" for key, start in starts.items())
         return request.success(body=JobRows(rows=rows, cursor=cursor).to_json())
 
     def _is_readable(self, reader: Reader, job: Job) -> bool:
@@ -219,13 +233,6 @@ class JobRequests(Component):
             return screen(Found(0, 1, [pack_record(**fields)]), reader.topic, "").count > 0
         except Refused:
             return False
-
-
-def _wanted(header: JobHeader) -> Wanted:
-    if bool(header.id) == bool(header.key):
-        raise Refused(ResponseCode.INVALID_PARAMETER, "name a job by either its id or a key")
-    place = None if header.queue_id is None else (header.queue_id, header.offset)
-    return Wanted(header.id or header.key, is_id=bool(header.id), place=place)
 
 
 def _read_cursor(text: str) -> dict[int, int] | None:

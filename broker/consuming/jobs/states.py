@@ -142,7 +142,7 @@ class Judge:
         if queue is None or copy.offset < 0:
             return replace(row, reason="its queue has moved", hasMoved=copy.offset >= 0)
         if stored_in == names.dlq_topic(reader.group):
-            return self._dead(reader, row, queue)
+            return self._dead(reader, row, record, queue)
         cursor = self.cursor_at(reader.gid, copy.key)
         if (lease := cursor.lease(copy.offset)) is not None and not (lease.ordered and cursor.was_pushed(copy.offset)):
             return self._leased(row, record, queue, cursor, lease)
@@ -169,10 +169,10 @@ class Judge:
             return replace(row, reason="it may be on its way to another replica group")
         return _gone(row, jobs.CANCELLED)
 
-    def _dead(self, reader: Reader, row: JobRow, queue: Queue) -> JobRow:
+    def _dead(self, reader: Reader, row: JobRow, record: Record, queue: Queue) -> JobRow:
         done, marks = closed_letters(self.tables, reader.group, queue.key)
         if row.offset < done or row.offset in marks:
-            return _gone(row, jobs.REDRIVEN)
+            return replace(row, reason=_TOO_OLD) if self._is_rewritten(record, queue) else _gone(row, jobs.REDRIVEN)
         if row.offset < queue.bounds()[0]:
             return _gone(row, PURGED)
         return replace(row, state=JobState.DEAD, sinceMs=row.storedMs)
@@ -201,7 +201,7 @@ class Judge:
 
     def _finished(self, reader: Reader, row: JobRow, record: Record, queue: Queue, cursor: Cursor) -> JobRow:
         cause = cursor.skips.cause(row.offset)
-        is_rewritten = self.index.in_block(key_of(queue.topic.tid, record.queue_id), record.queue_offset)
+        is_rewritten = self._is_rewritten(record, queue)
         if cause is Cause.UNCLEAR or (is_rewritten and not queue.topic.deletes_oldest_first):
             return replace(row, reason=_TOO_OLD)
         if cause is Cause.RUNNING:
@@ -212,9 +212,13 @@ class Judge:
             return _gone(row, reason)
         if cause is not None:
             return _gone(row, _REASONS[cause])
-        if is_rewritten:  # it may have outlived the note of its cancellation
+        if is_rewritten:
             return replace(row, reason=_TOO_OLD)
         return replace(row, state=JobState.DONE, attempt=row.attempt + 1)
+
+    def _is_rewritten(self, record: Record, queue: Queue) -> bool:
+        """Such a copy may have outlived its job's later copies and notes."""
+        return self.index.in_block(key_of(queue.topic.tid, record.queue_id), record.queue_offset)
 
     def _why_undeliverable(self, record: Record, offset: int, queue: Queue) -> str:
         if offset < queue.bounds()[0]:

@@ -20,6 +20,8 @@ class JobHeader(Header, frozen=True, kw_only=True):
     queue_id: I32 | None = None
     offset: I64 = 0
     """With `queue_id`, the place of a job in a logical queue that has moved to this replica group."""
+    cursor: str = ""
+    """That of the previous response, to search the next part of the jobs that are older than the log's retention."""
     body_max: I32 = 0
 
 
