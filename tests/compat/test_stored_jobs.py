@@ -46,8 +46,10 @@ def test_each_job_keeps_its_state(archive):
 
 
 async def bill(what: str) -> None:
+    if what == "dead":
+        raise DeadLetter("declined") from KeyError(what)
     if what != "done":
-        raise DeadLetter("declined") if what == "dead" else KeyError(what)
+        raise KeyError(what)
 
 
 async def fill(sim):
