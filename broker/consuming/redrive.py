@@ -30,6 +30,8 @@ __all__ = ["MARKS_MAX", "RedriveMarks", "marking"]
 
 MARKS_MAX: Final = REDRIVE_MARKS_MAX + REDRIVE_MARKS_SPARE
 """The maximum number of marks in one queue."""
+FOLDED_MIN: Final = 256
+"""The offset moves over no fewer marks, because a running redrive of release 0.4 would set it back."""
 
 
 class RedriveMarks(Component):
@@ -71,6 +73,7 @@ def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tup
     known = tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
     marks = sorted(offset for offset in {*known, *added} if offset >= floor)
     passed = next((count for count, offset in enumerate(marks) if offset != floor + count), len(marks))
+    passed = passed if passed >= FOLDED_MIN else 0
     if len(marks) - passed > MARKS_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,

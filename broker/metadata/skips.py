@@ -58,8 +58,9 @@ class Skips(Struct, frozen=True, omit_defaults=True):
             return self.ranges[after - 1][2]
         return None
 
-    def was_reset(self, offset: int, since_ms: int) -> bool:
-        return any(target <= offset < end and at_ms >= since_ms for target, end, at_ms in self.resets)
+    def reset_ms(self, offset: int) -> int:
+        """Return the log time of the latest reset that went back over an offset, or 0."""
+        return max((at_ms for target, end, at_ms in self.resets if target <= offset < end), default=0)
 
     def including(self, added: Iterable[Skip]) -> Skips:
         merged: list[Skip] = []

@@ -561,7 +561,59 @@ async def test_any_number_of_dead_jobs_is_retried_oldest_first(cluster, mq):
             await bill.send("die")
         await trio.sleep(5)
         broken.clear()
-        with patch("broker.consuming.redrive.MARKS_MAX", 2):
+        with patch.multiple("broker.consuming.redrive", MARKS_MAX=2, FOLDED_MIN=2):
             assert (await cluster.command("job", "retry", "bill", "--all", "dead", "--yes")).ok
         await trio.sleep(5)
     assert list((await states(mq)).values()) == ["done"] * 6
+
+
+@in_cluster(groups=1)
+async def test_a_redrive_leaves_out_the_jobs_that_are_cancelled_meanwhile(cluster, mq):
+    app, bill, started, broken = shop(cluster.connect)
+    async with app.open():
+        for _ in range(6):
+            await bill.send("die")
+        await trio.sleep(5)
+        broken.clear()
+        started.clear()
+        ids = [job.id for job in reversed((await mq.admin.jobs("bill", "dead")).jobs)]
+        async with mq.admin.dead_letters("bill") as letters:
+            async for each in letters.redrive():
+                if each.letter.id == ids[0]:
+                    assert [await mq.admin.cancel_job("bill", id) for id in ids[2:]] == [True] * 4
+        await trio.sleep(5)
+    assert (sorted(started), (await mq.admin.task("bill")).dead) == (sorted(ids[:2]), 0)
+
+
+@in_cluster(groups=1)
+async def test_a_job_that_a_reset_runs_again_has_the_state_of_that_run(cluster, mq):
+    app, bill, _, broken = shop(cluster.connect)
+    async with app.open():
+        dead, cancelled = await bill.send("die"), await bill.send("fail")
+        await trio.sleep(5)
+        assert await cancelled.cancel()
+        broken.clear()
+        await mq.admin.reset("bill", "bill", to=Start.FIRST)
+        await trio.sleep(10)
+        assert [(await job.status()).state for job in (dead, cancelled)] == ["done", "done"]
+        assert not await mq.admin.retry_job("bill", dead.id)
+
+
+@in_cluster(groups=1, retention_s=20, auto_create_topic=True)
+async def test_jobs_that_are_older_than_the_log_can_end(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.open():
+        await mq.admin.update_group("bill", enabled=False)
+        cancelled, purged = await bill.send("ok"), await bill.send("ok")
+
+        async def wait():
+            with pytest.raises(JobFailed):
+                await purged.result(timeout=3600)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await turn_the_log_over(cluster.sim, mq)
+            assert await cancelled.cancel()
+            await mq.admin.purge_topic("bill")
+            await trio.sleep(12)
+            await mq.admin.jobs("bill", "gone")

@@ -520,6 +520,8 @@ class DeadLetters:
         elif mark:
             spare = REDRIVE_MARKS_SPARE if len(letters) == 1 else 0
             await self._require_room([it for it, _ in letters if not it.redriven], spare, "redrive all of them instead")
+        if everything or mark:
+            letters = await self._still_open(letters)
         prepared = [await self._outgoing(*each, retry_queues) for each in letters]
         sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, TrimqError)))
         receipts = [
@@ -540,11 +542,19 @@ class DeadLetters:
                 out_of_order.setdefault(letter.queue, []).append(letter.offset)
             results.append(Redriven(letter, receipt, None))
         for queue, offset in reached.items():
-            await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, set_back=True, tool=True)
+            await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, tool=True)
         for queue, offsets in out_of_order.items():
             if await redrive_marks(self._session, self.group, queue, offsets) is None:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
+
+    async def _still_open(
+        self, letters: Sequence[tuple[DeadLetterMessage, DeadLetterMessage]]
+    ) -> list[tuple[DeadLetterMessage, DeadLetterMessage]]:
+        """Leave out the letters that were cancelled or redriven since they were read."""
+        queues = dict.fromkeys(letter.queue for letter, _ in letters)
+        closed = {queue: await redrive_progress(self._instance, self._session, self.group, queue) for queue in queues}
+        return [each for each in letters if each[0].redriven or each[0].offset not in closed[each[0].queue]]
 
     async def _require_room(self, letters: Sequence[DeadLetterMessage], spare: int, advice: str) -> None:
         """Refuse letters that could not be marked, because the next redrive would send them again."""

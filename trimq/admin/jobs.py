@@ -111,10 +111,10 @@ class JobAdmin(DeadLetterAdmin):
                 letter = await letters.at(status.queue, status.offset)
             if letter is None or letter.redriven:
                 return False
-            (redriven,) = [each async for each in letters.redrive([letter], mark=not is_repeated)]
-        if redriven.error is not None:
-            raise redriven.error
-        return True
+            results = [each async for each in letters.redrive([letter], mark=not is_repeated)]
+        if results and results[0].error is not None:
+            raise results[0].error
+        return bool(results)
 
     async def _as_letter(self, queue: Queue, offset: int, topic: str) -> DeadLetterMessage | None:
         """Return a stored job in the form that a redrive sends to one group."""

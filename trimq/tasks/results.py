@@ -44,7 +44,7 @@ class JobFailed(TrimqError):
         self.error_type = error_type
         """The class of the task's last exception, or "" if its worker died."""
         self.state = state
-        """Dead, gone, or done if it has run."""
+        """Dead, gone, done if it has run, or unknown if the brokers have forgotten it during the wait."""
 
 
 class Failed(msgspec.Struct, frozen=True):

@@ -233,6 +233,8 @@ class Definition:
             )
         if status.state is JobState.GONE:
             return JobFailed(f"job {job} of {self.name} will not run: {status.reason}", id=job, state=status.state)
+        if status.state is JobState.UNKNOWN:
+            return JobFailed(f"job {job} of {self.name} was deleted, and has no result", id=job, state=status.state)
         advice = "its first sender has asked for none, or the result has expired"
         return JobFailed(
             f"job {job} of {self.name} is done, but has no result", id=job, state=status.state, advice=advice

@@ -68,6 +68,8 @@ class _Waiter:
     results: list[_Stored] = field(default_factory=list)
     outdated: list[_Stored] = field(default_factory=list)
     """Those of them that report a death, after which the job was retried or cancelled."""
+    was_unfinished: bool = False
+    """Whether the brokers have known the job. If they forget it after that, it is not still to come."""
     ending: JobStatus | None = None
     """The job's status, if it has ended without a result."""
     failure: TrimqError | None = None
@@ -226,13 +228,14 @@ class ResultReader:
         status = None
         with suppress(TrimqError):  # as from an older broker
             status = await self._status_of(waiter.job)
-        if status is not None and not status.has_ended and status.state is not JobState.UNKNOWN:
+        if status is not None and status.state in UNFINISHED:
+            waiter.was_unfinished = True
             return None
         await self._client.instance.namesrv.require_all(self._topic)
         route = await self._routes.refresh(self._topic)
         responses = [await self._look_up(waiter, group.name) for group in (route.groups if route else ())]
-        is_final = status is not None and status.has_ended and all(responses) and waiter.result is None
-        return status if is_final else None
+        has_ended = status is not None and (status.has_ended or (waiter.was_unfinished and status.sent_at is None))
+        return status if has_ended and all(responses) and waiter.result is None else None
 
     async def _look_up(self, waiter: _Waiter, group: str) -> bool:
         """Search one replica group. Return whether it has responded."""

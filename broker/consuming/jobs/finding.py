@@ -153,7 +153,7 @@ class Finder:
         is_skipped = row.state is JobState.GONE
         for cancellation in (note.cancellation for note in notes if note.cancellation is not None):
             skips = self._judge().cursor_at(reader.gid, copy.key).skips
-            if cancellation[:2] == (copy.key, copy.offset) and not skips.was_reset(copy.offset, cancellation.at_ms):
+            if cancellation[:2] == (copy.key, copy.offset) and skips.reset_ms(copy.offset) < cancellation.at_ms:
                 row = replace(row, state=JobState.GONE, reason=CANCELLED, sinceMs=cancellation.at_ms, hasMoved=False)
                 is_skipped = True
         if row.state is JobState.DONE or is_skipped:

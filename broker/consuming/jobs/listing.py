@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
@@ -170,7 +171,10 @@ class Lister:
         note = await self._notes.at(position)
         if note is None or note.cancellation is None:
             return await self._copy_at(reader, position)  # the hashes have collided, so it is nobody's job
-        return await self._copy_at(reader, note.cancellation.position) or await self._copy_at(reader, position)
+        with suppress(OSError):  # a rewritten copy is released once its group has passed it
+            if (cancelled := await self._copy_at(reader, note.cancellation.position)) is not None:
+                return cancelled
+        return await self._copy_at(reader, position)
 
 
 async def _take_next(sources: Sequence[_Source], *, is_ascending: bool) -> Copy | None:
