@@ -111,7 +111,7 @@ async def _read_table(stage: Stage) -> dict[str, str]:
 async def _enter_stored_result(stage: Stage, job: Job) -> None:
     sender, results = await stage.sender("last"), []
     with trio.move_on_after(5):
-        results.append(await result_of(stage, job, sender))
+        results = await result_of(stage, job, sender)
     stage.journal.enter_job("stored result", job, results)
 
 

@@ -201,7 +201,7 @@ class Stage:
 
         async def wait(scope: trio.CancelScope) -> None:
             with scope:
-                job.outputs.append(await result_of(self, job, await self.sender()))
+                job.outputs.extend(await result_of(self, job, await self.sender()))
                 del self._result_waits[job]
 
         if job.service.is_task and job.service.has_output:

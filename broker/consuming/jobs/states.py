@@ -214,8 +214,7 @@ class Judge:
             return _gone(row, _REASONS[cause])
         if is_rewritten:
             return replace(row, reason=_TOO_OLD)
-        ran_ms = max(row.storedMs, cursor.skips.reset_ms(row.offset))  # so that it outranks the copies of earlier runs
-        return replace(row, state=JobState.DONE, attempt=row.attempt + 1, storedMs=ran_ms)
+        return replace(row, state=JobState.DONE, attempt=row.attempt + 1, resetMs=cursor.skips.reset_ms(row.offset))
 
     def _is_rewritten(self, record: Record, queue: Queue) -> bool:
         """Such a copy may have outlived its job's later copies and notes."""

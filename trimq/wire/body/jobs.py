@@ -102,13 +102,18 @@ class JobRow(Body, frozen=True, kw_only=True, omit_defaults=True):
     storedMs: int
     hasMoved: bool = False
     """Whether that logical queue has another owner, which knows the state."""
+    resetMs: int = 0
+    """For a copy that is done, when a reset last went back over it."""
 
 
 def precedence(row: JobRow) -> tuple[int, int]:
-    """Return the key by which one copy of a job decides: the nearest to running, or else the newest."""
+    """Return the key by which one copy of a job decides: the nearest to running, an open dead letter, or the newest.
+
+    Store times alone would not do, because a restore stores the copies in another order.
+    """
     if row.state in UNFINISHED:
-        return 1 + UNFINISHED.index(row.state), row.storedMs
-    return 0, row.storedMs
+        return 2 + UNFINISHED.index(row.state), row.storedMs
+    return row.state is JobState.DEAD or row.resetMs > 0, max(row.storedMs, row.resetMs)
 
 
 class JobRows(Body, frozen=True, kw_only=True, omit_defaults=True):
