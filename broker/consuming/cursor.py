@@ -666,12 +666,11 @@ class Cursor:
             return []
         place, finished = (self.gid, self.key), self.pushed.finished
         held = runs(takewhile(target.__gt__, self.offsets_in((LeaseState.STARTED, LeaseState.FETCHED), 0)))
-        unfinished = *runs(takewhile(target.__gt__, self.offsets())), *gaps(self.next, target, finished)
-        skipped = [(*each, Cause.RESET) for first, end in unfinished for each in gaps(first, end, held)]
+        waiting = runs(takewhile(target.__gt__, self._leases.waiting_offsets()))
+        skipped = [(*each, Cause.RESET) for each in (*waiting, *gaps(self.next, target, finished))]
         skipped += [(*each, Cause.RUNNING) for each in held]
-        ops: list[Op] = [
-            SKIPS.put(place, self.skips.after_reset(target, self.next, self._all.log_time()).including(skipped))
-        ]
+        skips = self.skips.after_reset(target, self.next, self._all.log_time()).including(skipped)
+        ops: list[Op] = [SKIPS.put(place, skips)]
         start, hold = max(target, self.next), self._tables.rows.get(HOLDS, place)
         cancelled = tuple((max(first, start), end) for first, end in finished if end > start)
         if hold is not None and cancelled and not hold.token:  # no push consumer has finished them

@@ -31,7 +31,7 @@ __all__ = ["MARKS_MAX", "RedriveMarks", "marking"]
 MARKS_MAX: Final = REDRIVE_MARKS_MAX + REDRIVE_MARKS_SPARE
 """The maximum number of marks in one queue."""
 FOLDED_MIN: Final = 256
-"""The offset moves over no fewer marks, because a running redrive of release 0.4 would set it back."""
+"""The offset moves over no fewer marks, because a redrive that is running may set it back."""
 
 
 class RedriveMarks(Component):

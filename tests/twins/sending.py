@@ -181,13 +181,13 @@ def put_in_outbox(stage: Stage, job: Job, sender: Sender, *, idempotent: bool) -
 
 
 async def result_of(stage: Stage, job: Job, sender: Sender) -> list[str]:
-    """Return the job's result, or none if the wait ends because the job has been removed."""
+    """Return the job's result, or none if the wait ends because the job or its result has been removed."""
     while True:
         called = trio.current_time()
         try:
             return [await sender.tasks[job.topic].job(job.id).result()]
         except JobFailed as failure:
-            return [] if failure.state in ("gone", "unknown") else [f"JobFailed: {failure.error_type}"]
+            return [f"JobFailed: {failure.error_type}"] if failure.state == "dead" else []
         except TrimqError as error:
             stage.journal.enter("failed call", "result", type(error).__name__, since=called, detail=str(error))
             await trio.sleep(REPEAT_AFTER_S)

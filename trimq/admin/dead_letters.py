@@ -542,7 +542,7 @@ class DeadLetters:
                 out_of_order.setdefault(letter.queue, []).append(letter.offset)
             results.append(Redriven(letter, receipt, None))
         for queue, offset in reached.items():
-            await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, tool=True)
+            await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, set_back=True, tool=True)
         for queue, offsets in out_of_order.items():
             if await redrive_marks(self._session, self.group, queue, offsets) is None:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
