@@ -1,5 +1,6 @@
 """One command creates the account of the manual's service."""
 
+import importlib
 import json
 import re
 import sys
@@ -61,3 +62,12 @@ async def test_the_account_of_an_app_runs_it_and_has_no_other_rights(cluster, ro
     assert await root.admin.account("wide") is None
     for topic in ("bills", "%DLQ%billing"):
         assert sum(queue.messages for queue in await root.admin.topic_queues(topic)) == 1
+
+
+@pytest.mark.usefixtures("_billing")
+@with_quotas()
+async def test_an_app_that_reads_every_topic_is_warned_of(cluster, root, shop):
+    module = importlib.import_module("manual_billing")
+    module.app.on("*", group="archive")(module.bill)
+    done = await cluster.command("account", "create", "billing", "--app", "manual_billing:app")
+    assert "billing will be able to read every topic" in str(done)
