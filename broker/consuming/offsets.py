@@ -25,12 +25,14 @@ from broker.hooks import Component, background_task
 from broker.log.charging import OverQuota
 from broker.log.requests import Refused
 from broker.metadata.holds import HOLDS
-from broker.metadata.ops import Reset, queue_of
+from broker.metadata.ops import LEVEL_8, Reset, queue_of
+from broker.metadata.skips import NO_SKIPS, SKIPS, Cause
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import TypedRequest, client_of, later, success
 from broker.server.routes import Needs, hot_route
 from broker.slices import Sliced
 from broker.topics.queue import Queue
+from trimq.message.names import DLQ_PREFIX
 from trimq.remoting.server import Connection
 from trimq.wire.body.holds import NO_PROGRESS
 from trimq.wire.body.subscriptions import StartPolicy
@@ -140,8 +142,21 @@ class OffsetCommits(Component):
             forced=header.set_back,
             response=None if request.is_oneway else later(request, reply, success(request)),
         )
+        if (is_tool or header.tool) and queue is not None and not header.topic.startswith(DLQ_PREFIX):
+            self._note_copied(header.consumer_group, queue.key, header.commit_offset)
         self.subscribe(header.consumer_group, header.topic, reply)
         return None
+
+    def _note_copied(self, name: str, key: int, offset: int) -> None:
+        """Record that a tool moves a group on, as in a restore. How those messages have ended is not known here."""
+        tables = self._admission.view.tables
+        gid = tables.groups.offsets_id(name)
+        if gid is None or tables.settings.feature_level < LEVEL_8:
+            return
+        if (start := tables.offsets.get(gid, key) or 0) < offset:
+            skips = (tables.rows.get(SKIPS, (gid, key)) or NO_SKIPS).including([(start, offset, Cause.UNCLEAR)])
+            with suppress(Overloaded):  # the commit has its response
+                self._admission.put_ops([SKIPS.put((gid, key), skips)])
 
     def pulled_last(self, group: str, topic: str, queue: int, peer: str) -> bool:
         """Return whether this connection made the consumer group's latest pull of a queue."""

@@ -32,7 +32,7 @@ class Cause(IntEnum):
     """They were before the group's start, had expired, or were withheld."""
     RESET = 2
     UNCLEAR = 3
-    """Some were skipped, and the row has no room left to tell which."""
+    """Some may have been skipped: a tool has committed past them, or the row has no room left to tell which."""
     RUNNING = 4
     """A reset skipped them while workers had them, so they may have run."""
 
