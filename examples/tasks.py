@@ -28,7 +28,7 @@ class Invoice:
     total: Decimal
 
 
-@app.task(timeout=30, retry=RetryPolicy(max_attempts=5))
+@app.task(topic="invoicing", timeout=30, retry=RetryPolicy(max_attempts=5))
 async def bill(order_id: int, amount: Decimal) -> Invoice:
     print("billing order", order_id)
     return Invoice(order_id, amount)

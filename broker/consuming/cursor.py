@@ -1,4 +1,4 @@
-"""The owner of a consumer group's state in one queue. No other code builds lease ops or reads the lease table.
+"""The owner of a consumer group's state in one queue. Only it and its `Change` build lease ops or read the lease table.
 
 For a consumer group, a message is unread, under a lease (`broker.metadata.leases`), or finished. Every change goes
 through a `Cursor`, which adds its ops to a `Change`. Writing that logs them in one entry, starts the timers of the new

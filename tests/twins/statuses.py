@@ -108,7 +108,7 @@ def _may_be_unknown(journal: Journal, job: Job, status: JobStatus, asked: float)
         return True  # it may be in the outbox, or in a transaction
     if job.id not in job.ids and job.runs:
         return True  # its idempotency key has kept it from being stored
-    if job.service.topic == "logical" and job.delay_s and status.reason:
+    if job.service.topic == "logical" and job.delay_s and "on its way" in status.reason:
         return not any(run.start < asked for run in job.runs)
     has_left = (
         job.finished or not job.is_wanted or not job.service.is_task or _happened(journal, job, events.DeleteTopic)

@@ -1,4 +1,4 @@
-"""Leases have one owner: only the tables and the cursor build their ops or read their table."""
+"""Leases have one owner: only the tables and the cursor, with its `Change`, build their ops or read their table."""
 
 import ast
 from pathlib import Path
@@ -20,4 +20,7 @@ def uses(path):
 
 def test_only_the_cursor_builds_lease_ops_or_reads_leases():
     users = {str(path.relative_to(ROOT)) for path in ROOT.rglob("*.py") if any(uses(path))}
-    assert {name for name in users if not name.startswith("metadata/")} == {"consuming/cursor.py"}
+    assert {name for name in users if not name.startswith("metadata/")} == {
+        "consuming/cursor.py",
+        "consuming/change.py",
+    }
