@@ -15,7 +15,7 @@ from broker.server.throttle import Throttle
 from broker.slices import Sliced
 from trimq.prometheus import Family
 from trimq.wire.body.base import decode_body, encode_body
-from trimq.wire.body.quotas import RATES, Quota, QuotaRow, check_quotas
+from trimq.wire.body.quotas import LEVEL_8_QUOTAS, RATES, Quota, QuotaRow, check_quotas
 from trimq.wire.codes import RequestCode, ResponseCode
 
 __all__ = ["QuotaAdmin", "quota_metrics"]
@@ -46,9 +46,10 @@ class QuotaAdmin(Component):
 
     @route(RequestCode.GET_QUOTAS, right=LOGIN, destructive=True)
     async def get(self, request: Request) -> bytes:
-        """List an account's use of every quota."""
+        """List an account's use of its quotas. Programs for release 0.4 expect later ones only if they are set."""
         account = self._accounts.existing(self._accounts.own_or_admin(request, request.ext.get("username", "")))
-        return request.success(body=encode_body([_row(self._state, self._throttle, account, quota) for quota in Quota]))
+        listed = [quota for quota in Quota if quota not in LEVEL_8_QUOTAS or account.limit(quota) is not None]
+        return request.success(body=encode_body([_row(self._state, self._throttle, account, each) for each in listed]))
 
 
 async def quota_metrics(state: GroupState, throttle: Throttle) -> list[Family]:

@@ -24,7 +24,7 @@ class QuotaUse:
     quota: str
     limit: int | None
     used: int | None
-    """None if it is not measured: the connections and rates of an account without quotas, or unlimited kept bytes."""
+    """None if it is not measured: the connections and rates of an account without quotas."""
     refused: int
     """The number of requests that the leader has refused for this quota since it started."""
 

@@ -43,7 +43,7 @@ class QuotaRow(Body, frozen=True, kw_only=True):
     quota: str
     limit: int | None
     used: int | None
-    """None if it is not measured: the connections and rates of an account without quotas, or unlimited kept bytes."""
+    """None if it is not measured: the connections and rates of an account without quotas."""
     refused: int
     """The number of requests that this broker has refused for it."""
 
