@@ -232,7 +232,7 @@ def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
     user.confirm(typed="archive")
     user.go("messages?topic=orders&key=order-15")
     user.press(user.text("td.when a"))
-    user.sees("archive\tconsumed")
+    user.sees("archive\twill not be delivered")
     user.press("Redeliver")
     user.confirm(group="billing")
     user.sees("CR_SUCCESS")
