@@ -96,9 +96,9 @@ async def test_an_atomic_send_with_an_unknown_outcome_is_stored_once_after_a_mov
 def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A database that the relay uses without a thread, because the simulated clock would not wait for one."""
 
-    async def run_inline(work: Callable[[], Any]) -> Any:
+    async def run_inline(work: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
         await trio.lowlevel.checkpoint()
-        return work()
+        return work(*arguments)
 
     monkeypatch.setattr(anyio.to_thread, "run_sync", run_inline)
     return tmp_path / "shop.db"
