@@ -8,8 +8,8 @@ plugins:
       pipeline: [stemmer, stopWordFilter, trimmer]
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)|&[lg]t;'
       fields: {title: {boost: 3}}
-extra_javascript: [search.js]
-extra_css: [search.css]
+extra_javascript: [assets/search.js]
+extra_css: [assets/search.css]
 theme:
   name: material
   features: [navigation.sections, navigation.top, content.code.copy]
@@ -28,11 +28,11 @@ validation:
   nav: {omitted_files: warn}
 nav:
   - trimq: index.md
-  - Introduction: [getting-started.md, concepts.md, guarantees.md, migration.md, from-rabbitmq.md]
-  - Background jobs: [tasks.md, jobs.md, django.md, deploying-workers.md, schemas.md, from-celery.md]
-  - Applications: [workers.md, client.md, sending.md, consuming.md, admin.md, grpc.md, idempotency.md, subscriptions.md, retries.md, lite-topics.md, compaction.md, time-to-live.md, frameworks.md, celery.md, testing.md]
-  - Operating: [deployment.md, replication.md, security.md, quotas.md, monitoring.md, console.md, operations.md, retention.md, tiering.md, logical-queues.md, backup.md, recovery.md, upgrade.md, upgrade-from-0.2.md, drills.md, extensions.md, troubleshooting.md, known-issues.md]
-  - Reference: [configuration.md, commands.md, topics.md, limits.md, compatibility.md, mqadmin.md, performance.md]
-  - Internals: [architecture.md, protocol.md, simulation.md, decisions/README.md, contributing.md]
-  - 中文: [index.zh.md, getting-started.zh.md]
-not_in_nav: /decisions/0*
+  - Introduction: [guide/getting-started.md, reference/glossary.md, reference/guarantees.md, reference/migration.md, guide/from-rabbitmq.md]
+  - Background jobs: [reference/tasks.md, reference/jobs.md, reference/django.md, reference/workers.md, reference/schemas.md, guide/from-celery.md]
+  - Applications: [reference/handlers.md, reference/client.md, reference/sending.md, reference/consuming.md, reference/admin.md, reference/grpc.md, reference/idempotency.md, reference/subscriptions.md, reference/retries.md, reference/lite-topics.md, reference/compaction.md, reference/time-to-live.md, reference/frameworks.md, reference/celery.md, reference/testing.md]
+  - Operating: [reference/deployment.md, reference/replication.md, reference/security.md, reference/quotas.md, reference/monitoring.md, reference/console.md, reference/operations.md, reference/retention.md, reference/tiering.md, reference/logical-queues.md, reference/backup.md, reference/recovery.md, reference/upgrade.md, reference/upgrade-from-0.2.md, reference/drills.md, reference/extensions.md, reference/troubleshooting.md, reference/known-issues.md]
+  - Reference: [reference/configuration.md, reference/commands.md, reference/topics.md, reference/limits.md, reference/compatibility.md, reference/mqadmin.md, reference/performance.md]
+  - Internals: [internals/architecture.md, internals/protocol.md, internals/simulation.md, internals/decisions/README.md, internals/contributing.md]
+  - 中文: [index.zh.md, guide/getting-started.zh.md]
+not_in_nav: /internals/decisions/0*

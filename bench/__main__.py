@@ -1,4 +1,4 @@
-"""`bench/run.sh`: benchmark trimq and other brokers side by side on this machine, and update docs/performance.md."""
+"""`bench/run.sh`: benchmark trimq and other brokers side by side, and update docs/reference/performance.md."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from bench.growth.churn import churn
 from bench.growth.kinds import KINDS
 from bench.loads import LOADS, ROOT, SideBySide, side_by_side
 
-_PAGE = ROOT / "docs" / "performance.md"
+_PAGE = ROOT / "docs/reference/performance.md"
 _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
 
 
 @click.command()
-@click.option("--all", "everything", is_flag=True, help="Run every row and update docs/performance.md.")
+@click.option("--all", "everything", is_flag=True, help="Run every row and update docs/reference/performance.md.")
 @click.option("--row", multiple=True, metavar="WORDS", help="Run only rows whose load name contains WORDS.")
 @click.option(
     "--peer", multiple=True, metavar="WORDS", help="Run only rows that compare with a broker whose name contains WORDS."
@@ -35,7 +35,9 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
     "--scale", "at_scale", is_flag=True, help="Measure memory and latency with a large backlog. Included in --all."
 )
 @click.option(
-    "--growth", is_flag=True, help="Measure costs with ten times the usual objects; update docs/performance.md."
+    "--growth",
+    is_flag=True,
+    help="Measure costs with ten times the usual objects; update docs/reference/performance.md.",
 )
 @click.option("--kind", multiple=True, type=click.Choice(list(KINDS)), help="With --growth: only print these kinds.")
 @click.option(

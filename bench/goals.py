@@ -1,4 +1,4 @@
-"""The table in docs/performance.md: the comparisons, their goals, and the formatting of their results.
+"""The table in docs/reference/performance.md: the comparisons, their goals, and the formatting of their results.
 
 Each round yields a ratio, trimq's result ÷ the other broker's, and the table reports their median. Noise that slows the
 whole machine therefore cancels out.
@@ -211,7 +211,7 @@ def report(goals: Sequence[Goal], results: Results, *, with_goals: bool = True) 
 
 
 def estimate(results: Results) -> str:
-    """Format what three machines would carry, from the CPU time per message. docs/performance.md has the method."""
+    """Format what three machines would carry, from the CPU time per message (docs/reference/performance.md)."""
     lines = ["| load | leader | all nodes | estimate |", "| --- | ---: | ---: | ---: |"]
     for load, peer in _ESTIMATED.items():
         found = results.get(("trimq", peer))

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measure trimq and other brokers on this machine, side by side.
 #
-#   bench/run.sh --all                  every row, written to docs/performance.md
+#   bench/run.sh --all                  every row, written to docs/reference/performance.md
 #   bench/run.sh --row "one by one"     matching rows; --peer NATS selects those that compare with one broker
 #   bench/run.sh --peer trimq           the cost of accounts, TLS and running without the compiled modules
 #   bench/run.sh --scale                memory and latency with a backlog of 10 million messages

@@ -3,7 +3,7 @@
 # Two name servers and a Raft group of three. Programs in this network connect to trimq-namesrv-0.trimq-namesrv:9876:
 #   docker compose -f deploy/compose.yaml run --rm broker-0 trimq send orders hello
 # For outside clients, each broker needs a published port and a brokerIP1 that they can reach
-# (docs/operations.md, Addresses).
+# (docs/reference/operations.md, Addresses).
 
 x-common: &common
   image: trimq

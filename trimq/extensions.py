@@ -1,4 +1,4 @@
-"""The classes that a broker extension imports (docs/extensions.md)."""
+"""The classes that a broker extension imports (docs/reference/extensions.md)."""
 
 from __future__ import annotations
 

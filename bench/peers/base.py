@@ -36,7 +36,7 @@ class Peer(ABC):
     """A running broker: three nodes on loopback, with every message replicated to all of them."""
 
     about = ""
-    """Version and settings, for docs/performance.md."""
+    """Version and settings, for docs/reference/performance.md."""
     warm_up_s = 1.0
     """Time under load before measurement starts."""
     tls: ssl.SSLContext | None = None

@@ -2,7 +2,7 @@
 
 The consumer list, a committed offset and the end of a queue must never go back in time, so they are served after a read
 barrier: leadership is confirmed, and everything acknowledged so far is applied. No consumer ever gets an older value
-than another did (docs/architecture.md, "One read"). A slave whose master is down responds from its own state
+than another did (docs/internals/architecture.md, "One read"). A slave whose master is down responds from its own state
 (`Leaderless`).
 """
 

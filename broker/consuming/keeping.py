@@ -2,7 +2,7 @@
 
 When retention wants to delete segments, the leader appends their unfinished messages to the log again, in blocks as
 compaction does (op 52). They keep their offsets, so consumers notice nothing. A block is dropped once its messages are
-finished. Each block is valid alone, so an interrupted pass only wastes work (docs/decisions/0033).
+finished. Each block is valid alone, so an interrupted pass only wastes work (decision 0033).
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Any replica serves the messages that it has committed and dispatched, but only a ready leader reports where a queue ends
 ("no message", "offset moved"). A pull that cannot be served yet is held in a table (`broker.consuming.long_poll`), not
-in a task. Validation and results follow RocketMQ (docs/protocol.md, "Pulling"). For what a follower may report, see
-docs/architecture.md, "One read".
+in a task. Validation and results follow RocketMQ (docs/internals/protocol.md, "Pulling"). For what a follower
+may report, see docs/internals/architecture.md, "One read".
 
 Two rules protect consumers. Only the ready leader corrects an offset (PULL_OFFSET_MOVED), since another replica's end
 may be before what the consumer has read elsewhere. And tag hashes are computed from the expression, never taken from

@@ -18,7 +18,7 @@ recurses deeper than `DEPTH_MAX` levels. The cost of an expression is bounded by
 of property lookups. No operator backtracks.
 
 The parser is hand-written. A parser generator added more to the broker's startup time than all other imports together
-(docs/decisions/0003), and hand-written errors can suggest a fix.
+(decision 0003), and hand-written errors can suggest a fix.
 
 **Tokens.** The lexical rules are also RocketMQ's (its `SelectorParser` grammar): case-insensitive keywords;
 case-sensitive property names of letters, digits, `_` and `$`; single-quoted strings with `''` for a quote; integer and

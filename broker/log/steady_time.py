@@ -1,4 +1,4 @@
-"""Steady time: the clock on which leases and timers wait (docs/decisions/0032).
+"""Steady time: the clock on which leases and timers wait (decision 0032).
 
 The log time never goes back, so it stands still after a clock that was far ahead is corrected. Steady time is the wall
 clock plus a shift, which grows by each such correction. It never goes back either, and it keeps running. Until the

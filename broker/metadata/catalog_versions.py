@@ -1,4 +1,4 @@
-"""The versions of the accounts and consumer groups that had a cluster-wide change (docs/decisions/0027).
+"""The versions of the accounts and consumer groups that had a cluster-wide change (decision 0027).
 
 An object is a set of *fields*: one for each setting or right. A field that was since changed in this replica group
 alone no longer matches the digest in its version, and that value is not passed on.

@@ -13,7 +13,7 @@ A *membership* entry has a map in place of the list of ops. The consensus layer 
 
 **Ops 33, 61 and 62** record which messages pop consumers have leased. Pop assigns messages instead of queues: a
 consumer gets the next messages, which are invisible to other consumers until they are acknowledged or their lease
-expires. Every such change is in the log before a consumer gets its response (docs/decisions/0004), so receipt handles
+expires. Every such change is in the log before a consumer gets its response (decision 0004), so receipt handles
 and acknowledgements are valid under every leader. Times are log times in milliseconds. Queues are identified by topic
 id and number, and messages by queue offset. Below level 7, ops 32, 34 and 35 take the place of op 61 (`legacy.py`).
 """
@@ -548,7 +548,7 @@ ACCOUNTS_LEVEL = 2
 TRIM_LEVEL = 3
 """Set when a topic first gets its own retention limits or logical queues, or is purged."""
 LEVEL_4 = 4
-"""Set when a feature that needs it is first used. docs/upgrade.md lists them."""
+"""Set when a feature that needs it is first used. docs/reference/upgrade.md lists them."""
 LEVEL_5 = 5
 """Set by the first pop of a logical queue, whose leases an older leader would look up in a physical queue."""
 LEVEL_6 = 6

@@ -1,4 +1,4 @@
-"""Makes a stopped store the only member of its replica group, after the others are lost (docs/decisions/0031).
+"""Makes a stopped store the only member of its replica group, after the others are lost (decision 0031).
 
 It appends a membership entry that lists only this store, in a term far beyond any that the old members can reach. That
 term stays in every later membership. A store with data and a lower term was left behind, and fences itself when a

@@ -14,7 +14,7 @@ once. Oversized requests are refused (`trimq.remoting.request_limits`), and if a
 A request that another replica forwarded is routed by the same table, but is never forwarded again.
 
 Unsupported requests of RocketMQ's tools are rejected like unknown codes, but with a reason and an alternative for the
-operator. `docs/mqadmin.md` lists the commands.
+operator. `docs/reference/mqadmin.md` lists the commands.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The newest entry that this replica knew to be committed, kept across a process crash.
 
 The log marks an entry as committed only in a later entry, so after a crash the last acknowledged entries look like an
-uncommitted tail. That is enough for Raft. But if the replica group has meanwhile lost them (docs/decisions/0017), the
+uncommitted tail. That is enough for Raft. But if the replica group has meanwhile lost them (decision 0017), the
 replica would truncate the only copy without noticing. With this mark, it reports the divergence instead.
 
 The mark is written to the page cache and never synced. It counts only if the log still holds exactly that entry, so a

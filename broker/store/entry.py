@@ -4,7 +4,7 @@ An entry is a *batch* formed by group commit. Its body is a sequence of message 
 followed by a control payload (CBOR) if `CONTROL` is set. The payload is applied before the records. The leader fixes
 every byte, so it writes and sends the same bytes that every follower writes.
 
-The header is big-endian (docs/protocol.md has the same table):
+The header is big-endian (docs/internals/protocol.md has the same table):
 
     ==== ==== =============== ==========================================================================
     off  size field           purpose

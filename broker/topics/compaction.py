@@ -1,7 +1,7 @@
 """Compaction: the leader keeps the newest message for each key in a topic with `cleanup.policy=COMPACTION`.
 
 A *pass* reads one queue from its start and appends the surviving messages to the log, in blocks (op 51). From then on,
-every replica serves those offsets from the blocks, and retention may delete the originals (docs/decisions/0022).
+every replica serves those offsets from the blocks, and retention may delete the originals (decision 0022).
 
 A pass may be interrupted at any point, and the next leader starts again. Each block is self-contained, and blocks are
 written in offset order, so a key's older values are removed before its tombstone is.

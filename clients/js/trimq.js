@@ -92,7 +92,7 @@ export function decodeFrame(buffer) {
   };
 }
 
-// --- Messages in the log's record format (docs/protocol.md 6.1)
+// --- Messages in the log's record format (docs/internals/protocol.md 6.1)
 
 const NAME_END = "\x01";
 const PAIR_END = "\x02";

@@ -1,4 +1,4 @@
-# Alerts for Prometheus: add this file to `rule_files`. docs/operations.md explains how to respond to each.
+# Alerts for Prometheus: add this file to `rule_files`. docs/reference/operations.md explains how to respond to each.
 groups:
   - name: trimq
     rules:

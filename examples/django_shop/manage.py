@@ -1,4 +1,4 @@
-"""A shop in Django, on PostgreSQL, which bills each order once. docs/django.md says how to run it."""
+"""A shop in Django, on PostgreSQL, which bills each order once. docs/reference/django.md says how to run it."""
 
 import os
 

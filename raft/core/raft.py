@@ -10,8 +10,8 @@ of the same `Ready` complete, because a message that depends on a write is held 
 (`writes.py`). The driver should keep the messages to one peer in order across turns, but only performance depends on
 it.
 
-S1 to S22 are the safety invariants listed in `docs/simulation.md`. An `InvariantBroken` from any method is fatal for
-this core: the group stops on this replica and is reopened from disk, never resumed from memory.
+S1 to S22 are the safety invariants listed in `docs/internals/simulation.md`. An `InvariantBroken` from any method
+is fatal for this core: the group stops on this replica and is reopened from disk, never resumed from memory.
 
 Time is logical. `_advance` follows the driver's clock, but by at most two ticks per call. So a replica that was stalled
 (and drains its sockets before it ticks) does not mistake its own pause for a leader failure. Below, E is the minimum

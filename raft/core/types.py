@@ -63,7 +63,7 @@ class InvariantBroken(Exception):
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")
         self.invariant = invariant
-        """The invariant's label in `docs/simulation.md`, `S1` to `S22`."""
+        """The invariant's label in `docs/internals/simulation.md`, `S1` to `S22`."""
 
 
 class RaftRefused(Exception):

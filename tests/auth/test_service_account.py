@@ -14,7 +14,7 @@ from tests.auth.helpers.quotas import with_quotas
 from tests.spec.deployment import SECRET
 from trimq.errors import Denied, first_cause
 
-MANUAL = Path(__file__).resolve().parents[2] / "docs" / "workers.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs/reference/handlers.md"
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ CASES = [fault if fault.name in IN_CI else further(fault) for fault in FAULTS]
 
 
 def test_every_row_of_the_failure_table_is_covered():
-    page = (Path(__file__).parents[2] / "docs/operations.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/operations.md").read_text()
     rows = re.findall(r"^\| (a [^|]+) \|", page.partition("## Failures")[2].partition("\n#")[0], re.M)
     assert len(rows) >= 9
     assert set(rows) <= {fault.name for fault in FAULTS}

@@ -1,6 +1,7 @@
 """Golden frames in the layouts that RocketMQ documents, as trimq and other clients write them.
 
-A failure here means that wire compatibility is broken. Change an expected value only together with `docs/protocol.md`.
+A failure here means that wire compatibility is broken. Change an expected value only together with
+`docs/internals/protocol.md`.
 """
 
 from __future__ import annotations

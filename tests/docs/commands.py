@@ -1,4 +1,4 @@
-"""Generates `docs/commands.md` from the commands: run `python -m tests.docs.commands` after a change."""
+"""Generates `docs/reference/commands.md` from the commands: run `python -m tests.docs.commands` after a change."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trimq.cli import main
 
 __all__ = ["DOCUMENT", "document"]
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "commands.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs/reference/commands.md"
 
 HEAD = """\
 # Commands

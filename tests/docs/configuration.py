@@ -1,4 +1,4 @@
-"""Generates `docs/configuration.md` from the code: run `python -m tests.docs.configuration` after a change.
+"""Generates `docs/reference/configuration.md` from the code: run `python -m tests.docs.configuration` after a change.
 
 Names, defaults and allowed values come from the code. The descriptions are in this module, in page order. A key without
 a description, or a description without a key, is an error.
@@ -23,7 +23,7 @@ from trimq.typed_values import Parser
 
 __all__ = ["DOCUMENT", "Key", "broker_keys", "document", "namesrv_keys"]
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs/reference/configuration.md"
 
 SECONDS_OF_MS = {"registerNameServerPeriod", "slaveTimeout", "syncFlushTimeout"}
 """Stored in seconds, but configured in milliseconds."""

@@ -1,4 +1,4 @@
-"""`docs/mqadmin.md`, generated from the results that the interop test asserts: run `python -m tests.docs.mqadmin`."""
+"""`docs/reference/mqadmin.md`, from the results that the interop test asserts: run `python -m tests.docs.mqadmin`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.interop.mqadmin import COMMANDS, WORKS, Command
 
 __all__ = ["DOCUMENT", "document"]
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "mqadmin.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs/reference/mqadmin.md"
 
 HEAD = """\
 # mqadmin

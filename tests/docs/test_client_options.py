@@ -14,7 +14,7 @@ import pytest
 
 import trimq
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
+DOCS = Path(__file__).resolve().parents[2] / "docs/reference"
 PAGE = "".join((DOCS / f"{name}.md").read_text(encoding="utf-8") for name in ("client", "sending", "consuming"))
 IN_WORDS = {"limits", "allocation", "filter", "client_id", "namesrv", "start"}
 """Options whose defaults are objects, or are computed on demand."""

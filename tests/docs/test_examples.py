@@ -117,14 +117,14 @@ def test_the_examples_of_a_page_run(page: str, namesrv: str, tmp_path: Path, mon
 @pytest.mark.slow
 def test_the_simulated_example_runs() -> None:
     """Runs in a separate process, because a simulation takes over Trio's scheduler."""
-    (source,) = blocks("docs/simulation.md")
+    (source,) = blocks("docs/internals/simulation.md")
     done = subprocess.run([sys.executable, "-c", source], env={**os.environ, "PYTHONPATH": str(ROOT)}, check=False)
     assert done.returncode == 0
 
 
 @pytest.mark.long
 def test_the_tests_of_the_page_about_testing_pass(tmp_path: Path) -> None:
-    found = blocks("docs/testing.md")
+    found = blocks("docs/reference/testing.md")
     for number, source in enumerate(found):
         (tmp_path / f"test_{number}.py").write_text(source)
     command = [sys.executable, "-m", "pytest", "-q", "--strict-markers", "-p", "no:cacheprovider", str(tmp_path)]

@@ -35,7 +35,7 @@ from trimq.wire.codes import RequestCode as Code
 from trimq.wire.command import MAX_HEADER_BYTES
 from trimq.wire.frame import MAX_FRAME_BYTES
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
 LIMITS, CONFIG = ServerLimits(), BrokerConfig()
 POOLS = WorkerPools.of(CONFIG.pool_queue)
 MIB, KIB = 1 << 20, 1 << 10

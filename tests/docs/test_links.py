@@ -63,7 +63,7 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
 
 def test_the_site_lists_every_page() -> None:
     listed = re.findall(r"[\w./-]+\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
-    assert not [page.name for page in (ROOT / "docs").glob("*.md") if page.name not in listed]
+    assert not [page for page in (ROOT / "docs").glob("*/*.md") if f"{page.parent.name}/{page.name}" not in listed]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

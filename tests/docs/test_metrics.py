@@ -28,7 +28,7 @@ def asked_for(text: str) -> set[str]:
 
 
 def test_every_metric_is_explained() -> None:
-    manual = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
+    manual = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     assert not [name for name in sorted(exported()) if f"`{name}`" not in manual]
 
 

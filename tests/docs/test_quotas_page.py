@@ -5,7 +5,7 @@ import shlex
 from tests.auth.helpers.quotas import with_quotas
 from tests.docs.blocks import Block
 
-COMMANDS = Block("quotas", "trimq account quota")
+COMMANDS = Block("reference/quotas", "trimq account quota")
 
 
 @with_quotas()

@@ -27,14 +27,14 @@ from trimq.standalone import BrokerThread
 OF_THE_SYSTEM = {"export", "kill", "printf", "seq", "pip", "python3", ".", "kubectl", "docker", "prometheus"}
 OF_THE_SYSTEM |= {"gunicorn", "uvicorn"}
 
-ONE_COMMAND = Block("getting-started", "deploy/run3.sh")
-FROM_THE_SHELL = Block("getting-started", "trimq send orders")
-FROM_A_PROGRAM = Block("getting-started", "python examples/")
-THREE_NODES = Block("getting-started", "trimq cluster up")
-A_KILL = Block("getting-started", "seq ")
-THE_DRILL = Block("getting-started", "trimq cluster drill")
-BACKUP = Block("backup", "trimq backup")
-THIS_SUITE = Block("contributing", "tests/run.sh")
+ONE_COMMAND = Block("guide/getting-started", "deploy/run3.sh")
+FROM_THE_SHELL = Block("guide/getting-started", "trimq send orders")
+FROM_A_PROGRAM = Block("guide/getting-started", "python examples/")
+THREE_NODES = Block("guide/getting-started", "trimq cluster up")
+A_KILL = Block("guide/getting-started", "seq ")
+THE_DRILL = Block("guide/getting-started", "trimq cluster drill")
+BACKUP = Block("reference/backup", "trimq backup")
+THIS_SUITE = Block("internals/contributing", "tests/run.sh")
 """The command that runs these tests."""
 
 
@@ -82,7 +82,7 @@ def test_every_command_exists(page: str) -> None:
                 assert program.startswith(("/opt/", "trimq-")) or program in OF_THE_SYSTEM, words
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/getting-started.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/guide/getting-started.md"])
 def test_the_chinese_page_has_the_same_commands(page: str) -> None:
     chinese = page.replace(".md", ".zh.md")
     for language in ("sh", "python"):
@@ -169,7 +169,7 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", [page for page in PAGES if ".zh." not in page])
 def test_every_block_is_run_by_a_test(page: str) -> None:
     run = [block.text for block in declared_blocks()] + blocks(page, "properties")
-    if page in (*examples.PAGES, "docs/simulation.md", "docs/testing.md"):
+    if page in (*examples.PAGES, "docs/internals/simulation.md", "docs/reference/testing.md"):
         run += blocks(page, "python")
     known = {line for block in run for line in lines_of(block)}
     others = [line for block in blocks(page, r"(?!text)\w+") for line in lines_of(block) if line not in known]

@@ -4,13 +4,13 @@ import pytest
 
 from tests.docs.blocks import ROOT, Block
 
-JOBS = Block("django", "import os")
-TASKS = Block("django", "import logging")
-VIEWS = Block("django", "from django.db")
-DJANGO_TEST = Block("django", "import pytest")
-LOGGING = Block("django", "LOGGING")
-FASTAPI = Block("frameworks", "import os")
-FASTAPI_TEST = Block("frameworks", "import psycopg")
+JOBS = Block("reference/django", "import os")
+TASKS = Block("reference/django", "import logging")
+VIEWS = Block("reference/django", "from django.db")
+DJANGO_TEST = Block("reference/django", "import pytest")
+LOGGING = Block("reference/django", "LOGGING")
+FASTAPI = Block("reference/frameworks", "import os")
+FASTAPI_TEST = Block("reference/frameworks", "import psycopg")
 
 FILES = {
     "django_shop/shop/jobs.py": JOBS,

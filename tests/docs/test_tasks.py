@@ -1,4 +1,4 @@
-"""The service of docs/tasks.md serves the page's sender, and passes the page's own test."""
+"""The service of docs/reference/tasks.md serves the page's sender, and passes the page's own test."""
 
 import ast
 import runpy
@@ -13,12 +13,12 @@ from tests.docs.blocks import Block
 from trimq.app import App
 from trimq.testing.service import open_service
 
-SERVICE = Block("tasks", "import sqlite3\nfrom collections")
-SENDER = Block("tasks", "import asyncio")
-ITS_TEST = Block("tasks", "import sqlite3\nfrom decimal")
-SCHEDULE = Block("tasks", "@app.task(cron")
-STATUS = Block("jobs", "job = await")
-COMMANDS = Block("jobs", "trimq job list")
+SERVICE = Block("reference/tasks", "import sqlite3\nfrom collections")
+SENDER = Block("reference/tasks", "import asyncio")
+ITS_TEST = Block("reference/tasks", "import sqlite3\nfrom decimal")
+SCHEDULE = Block("reference/tasks", "@app.task(cron")
+STATUS = Block("reference/jobs", "job = await")
+COMMANDS = Block("reference/jobs", "trimq job list")
 
 
 @pytest.fixture

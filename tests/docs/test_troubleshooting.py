@@ -6,7 +6,7 @@ import re
 
 from tests.docs.helpers.troubleshooting import ROOT, texts
 
-PAGE = ROOT / "docs" / "troubleshooting.md"
+PAGE = ROOT / "docs/reference/troubleshooting.md"
 OTHERS = {"connect to <", ":10909> failed", "No route info of this topic"}
 """Messages of RocketMQ's Java client."""
 

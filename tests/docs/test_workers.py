@@ -1,4 +1,4 @@
-"""The service of docs/workers.md passes the page's own test, with the page's middleware and resource."""
+"""The service of docs/reference/handlers.md passes the page's own test, with the page's middleware and resource."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.cli.helpers.run import ready, running
 from tests.docs.blocks import Block
 from trimq import blocking
 
-SERVICE = Block("workers", "from dataclasses")
-COMMANDS = Block("workers", "trimq run")
-ITS_TEST = Block("workers", "from billing import Order")
-MIDDLEWARE = Block("workers", "import logging")
+SERVICE = Block("reference/handlers", "from dataclasses")
+COMMANDS = Block("reference/handlers", "trimq run")
+ITS_TEST = Block("reference/handlers", "from billing import Order")
+MIDDLEWARE = Block("reference/handlers", "import logging")
 
 
 def test_the_service_passes_its_test(mq_app, tmp_path, monkeypatch, caplog) -> None:

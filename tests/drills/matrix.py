@@ -1,7 +1,8 @@
 """The guaranteed and the observed loss of acknowledged messages, for each flush mode, replication mode and fault.
 
-`python -m tests.drills.matrix` runs every cell of the fault table in docs/guarantees.md. A cell has a master and a
-slave as whole brokers, with simulated disks and network. With `--processes DIR`, the cells that need no power loss
+`python -m tests.drills.matrix` runs every cell of the fault table in docs/reference/guarantees.md. A cell has a
+master and a slave as whole brokers, with simulated disks and network.
+With `--processes DIR`, the cells that need no power loss
 (kill -9 of the master, with or without deleting its folder) also run on real processes, where the slave is killed
 instead of partitioned.
 

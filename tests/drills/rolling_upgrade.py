@@ -5,7 +5,7 @@ OLD_PYTHON is the interpreter of an environment with the older version installed
 drill prints the numbers of messages acknowledged, lost and processed twice, and the longest time without an
 acknowledgement. It exits with status 1 if a message was lost.
 
-Run it whenever the format of log entries, peer frames or stored files changes (docs/upgrade.md).
+Run it whenever the format of log entries, peer frames or stored files changes (docs/reference/upgrade.md).
 """
 
 from __future__ import annotations

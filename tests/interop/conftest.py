@@ -1,4 +1,4 @@
-"""Prints the compatibility table at the end of a run, and updates it in `docs/compatibility.md`."""
+"""Prints the compatibility table at the end of a run, and updates it in `docs/reference/compatibility.md`."""
 
 from __future__ import annotations
 

@@ -212,7 +212,9 @@ def java_program(project: str, main: str) -> list[str]:
     if not compiled.exists() or compiled.stat().st_mtime < source.stat().st_mtime:
         subprocess.run(["javac", "-proc:none", "-cp", f"{jars}/*", "-d", jars, source], check=True)
     frugal = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]  # eight of them run at once
-    threads = ["-XX:ActiveProcessorCount=8"] if project == "grpc" else []  # see the known issues in docs/grpc.md
+    threads = (
+        ["-XX:ActiveProcessorCount=8"] if project == "grpc" else []
+    )  # see the known issues in docs/reference/grpc.md
     return ["java", *frugal, *threads, "-Duser.home=.", "-Djava.io.tmpdir=.", "-cp", f"{jars}:{jars}/*", main]
 
 

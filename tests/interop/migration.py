@@ -1,4 +1,4 @@
-"""The procedure of docs/migration.md: from RocketMQ 5.5 to trimq under load, and on to an empty RocketMQ.
+"""The procedure of docs/reference/migration.md: from RocketMQ 5.5 to trimq under load, and on to an empty RocketMQ.
 
 `python -m tests.interop.migration HOME [MESSAGES]`, in a private network, records `HOME/result.json`.
 """

@@ -1,4 +1,4 @@
-"""Results of the interop tests, one row for each feature of each client, and the table of `docs/compatibility.md`.
+"""Results of the interop tests, by client and feature, and the table of `docs/reference/compatibility.md`.
 
 Every interop test calls `record` before it asserts, so failures are recorded too. Rows are JSON lines in a file next to
 the clients' environments, and the last row for a (client, version, feature) wins. `python -m tests.interop.table`
@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENT = ROOT / "docs" / "compatibility.md"
+DOCUMENT = ROOT / "docs/reference/compatibility.md"
 RESULTS = Path(__file__).with_name("results.jsonl")
 BEGIN, END = "<!-- compatibility: written by tests/run.sh --interop -->", "<!-- compatibility ends -->"
 

@@ -20,7 +20,7 @@ from trimq import blocking
 from trimq.testing.cluster import ClusterThread
 
 REQUIREMENTS = ["celery>=5.3,<6"]
-CELERY = Block("celery", "from celery")
+CELERY = Block("reference/celery", "from celery")
 
 pytestmark = pytest.mark.interop
 

@@ -1,4 +1,4 @@
-"""The procedure of docs/migration.md, between Apache RocketMQ 5.5 and three trimq nodes, in both directions."""
+"""The procedure of docs/reference/migration.md, between Apache RocketMQ 5.5 and three trimq nodes, both ways."""
 
 from __future__ import annotations
 

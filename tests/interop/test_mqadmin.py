@@ -1,6 +1,6 @@
 """Every command of the unmodified mqadmin of RocketMQ 4.9 and 5.x, against a cluster in which a leader is killed.
 
-`docs/mqadmin.md` is generated from the same list of commands and expected results.
+`docs/reference/mqadmin.md` is generated from the same list of commands and expected results.
 """
 
 from __future__ import annotations

@@ -27,10 +27,10 @@ from trimq import blocking
 
 pytestmark = pytest.mark.interop
 
-DJANGO_COMMANDS = Block("django", "python manage.py migrate")
-TASKS_SETTING = Block("django", "TASKS")
-A_DJANGO_TASK = Block("django", "from django.tasks")
-FASTAPI_COMMANDS = Block("frameworks", "python shop.py")
+DJANGO_COMMANDS = Block("reference/django", "python manage.py migrate")
+TASKS_SETTING = Block("reference/django", "TASKS")
+A_DJANGO_TASK = Block("reference/django", "from django.tasks")
+FASTAPI_COMMANDS = Block("reference/frameworks", "python shop.py")
 
 COMMON = ["psycopg[binary,pool]", "gunicorn", "uvicorn", "fastapi", "httpx", "pytest-django", "pytest-timeout"]
 ORDERS = 30

@@ -20,9 +20,9 @@ from urllib.parse import quote
 from tests.docs.blocks import Block
 from trimq.testing.namespaces import enter, open_namespaces
 
-SET_UP = Block("deployment", "trimq init")
-LOG_IN = Block("deployment", ". trimq-cluster")
-RENEW = Block("deployment", "trimq certs")
+SET_UP = Block("reference/deployment", "trimq init")
+LOG_IN = Block("reference/deployment", ". trimq-cluster")
+RENEW = Block("reference/deployment", "trimq certs")
 
 NODES = ["n0", "n1", "n2"]
 TIMEOUT_S = 120

@@ -1,4 +1,4 @@
-"""Deterministic simulation of whole clusters in one thread, from a seed, in virtual time (docs/simulation.md).
+"""Deterministic simulation of whole clusters from a seed, in virtual time (docs/internals/simulation.md).
 
 `trimq.sim` is the reusable part: a deterministic Trio with a simulated network, disks and machines. This package adds
 fault injection and checkers:

@@ -1,4 +1,4 @@
-"""Checks the invariants S1 to S22 (docs/simulation.md) on the real replicas, across all nodes and restarts.
+"""Checks the invariants S1 to S22 (docs/internals/simulation.md) on the real replicas, across all nodes and restarts.
 
 The Raft core is replaced by a subclass that passes every turn's output to the oracle: messages, writes, commits and
 role changes. The oracle does not trust a replica's claim that data is durable. It inspects what the simulated disk

@@ -1,1 +1,1 @@
-"""The executable specification: random programs run against a model and a simulated cluster (docs/simulation.md)."""
+"""The executable specification: random programs, a model and a simulated cluster (docs/internals/simulation.md)."""

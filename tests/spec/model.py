@@ -416,7 +416,7 @@ class Model:
         if sub is None:
             sub = self.subscriptions[group] = Subscription(group, source, tag, start, mode if mode in LITE else "push")
             for topic in filter(sub.reads, self.topics.values()):
-                # RocketMQ's rule (docs/protocol.md, 3.6): a pop reads a young queue from its first message.
+                # RocketMQ's rule (docs/internals/protocol.md, 3.6): a pop reads a young queue from its first message.
                 by_age = start == "last" and mode not in PUSH and source == topic.name
                 self._start(sub, topic, "first" if by_age else start)
                 if by_age and not topic.young:
@@ -774,7 +774,7 @@ class Model:
         return "ack"
 
     def _fetches_retry(self, sub: Subscription, debt: Debt) -> bool:
-        """Return whether a message that fails now must come from a broker again (docs/retries.md, "Local retries")."""
+        """Return whether a message that fails now must come from a broker again, and is not retried locally."""
         if sub.mode == "push":
             return not self.disturbed and debt.message.kept_until == inf
         return sub.mode not in PUSH

@@ -776,7 +776,7 @@ class Restart(Failure):
             await self._promote_longer_slaves(stage)
 
     async def _promote_longer_slaves(self, stage: Stage) -> None:
-        """Do what docs/replication.md tells an operator to do if a slave has more data than its master."""
+        """Do what docs/reference/replication.md tells an operator to do if a slave has more data than its master."""
         sim, groups = stage.deployment.sim, stage.model.replica_groups
         await sim.until(lambda: all(map(sim.leader, groups)), 15)
         for group in groups:
@@ -866,7 +866,7 @@ class Migrate(Step):
         else:
             mirror = "mirror", path, "--from", "source:1", "--until-quiet", 2
             with trio.fail_after(120):  # longer than any retry waits
-                while True:  # as docs/migration.md says
+                while True:  # as docs/reference/migration.md says
                     output = await target.command(*mirror, source=stage.deployment)
                     if "keep the source running" not in output.stdout + output.errors:
                         break

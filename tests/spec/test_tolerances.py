@@ -8,7 +8,7 @@ import pytest
 from tests.spec.model import MAX_ATTEMPTS, NOTICE_S, PATTERN_CHECK_S, RETRY_S, Model, Violation
 from tests.spec.tolerances import IDLE_S, TOLERANCES, UNCOMMITTED
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 
 
 @pytest.mark.parametrize("tolerance", TOLERANCES, ids=lambda tolerance: tolerance.name)

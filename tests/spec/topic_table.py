@@ -1,4 +1,4 @@
-"""Try every operation on every kind of topic, and write the results to docs/topics.md.
+"""Try every operation on every kind of topic, and write the results to docs/reference/topics.md.
 
     python -m tests.spec.topic_table
 
@@ -29,7 +29,7 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.sim import Simulation
 
-PAGE = Path(__file__).parents[2] / "docs" / "topics.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/topics.md"
 KINDS = {
     "plain": "`mq.admin.create_topic(name)`, or the first send",
     "logical": "`trimq topic spread`: its [queues move](logical-queues.md) between replica groups",

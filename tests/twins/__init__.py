@@ -1,1 +1,1 @@
-"""Twin runs: one random program, run undisturbed and with failures. See docs/simulation.md."""
+"""Twin runs: one random program, run undisturbed and with failures. See docs/internals/simulation.md."""

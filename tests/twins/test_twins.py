@@ -14,7 +14,7 @@ from tests.twins.program import Layout, Program, Service
 from tests.twins.twin import run_twin
 from tests.twins.verdict import judge
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 
 REGRESSIONS = {
     "one crash costs no concurrency": Program(

@@ -1,4 +1,4 @@
-"""Celery on trimq: a transport for kombu, Celery's messaging library. See `docs/celery.md`.
+"""Celery on trimq: a transport for kombu, Celery's messaging library. See `docs/reference/celery.md`.
 
     import trimq.celery                # registers trimq://
 

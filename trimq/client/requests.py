@@ -3,7 +3,7 @@
 Most requests go to the leader through `Instance.call`, which finds it and retries. Pulls and pops are the exceptions.
 Any replica can serve a pull. A pop is a single attempt at one replica, because the messages of a lost response stay
 invisible until their lease expires. The codes and fields are those of RocketMQ's remoting protocol; see
-`docs/protocol.md`.
+`docs/internals/protocol.md`.
 """
 
 from __future__ import annotations

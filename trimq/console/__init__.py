@@ -1,1 +1,1 @@
-"""The web console, served by `trimq console` and `trimq standalone`. See docs/console.md."""
+"""The web console, served by `trimq console` and `trimq standalone`. See docs/reference/console.md."""

@@ -1,1 +1,1 @@
-"""The Django app. Add "trimq.django" to `INSTALLED_APPS`; see docs/django.md."""
+"""The Django app. Add "trimq.django" to `INSTALLED_APPS`; see docs/reference/django.md."""

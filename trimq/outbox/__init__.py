@@ -19,8 +19,8 @@ broker permanently rejects (too large, not permitted) is marked with its error a
 lists such rows.
 
 **Deduplication.** Before a batch is first sent, its rows, queue and producer sequence are committed to the database. A
-restarted relay resends exactly that batch, and the broker deduplicates it (docs/protocol.md, "Sends that are stored
-once"). Two relays on one database are safe, because they resend each other's batches. RocketMQ's brokers ignore
+restarted relay resends exactly that batch, and the broker deduplicates it (docs/internals/protocol.md, section 5).
+Two relays on one database are safe, because they resend each other's batches. RocketMQ's brokers ignore
 sequences, so with them a crash can store a batch twice.
 
 **Restores.** A restored backup or a promoted standby rewinds the database, including its sequences. Each batch

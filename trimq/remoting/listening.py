@@ -1,7 +1,7 @@
 """Accepting connections: the listener task, the connection limits, and the definition of a local client.
 
 **Limits** keep memory bounded whatever clients do. Exceeding one throttles or closes a single connection, with a logged
-reason, and never stops the server. docs/limits.md lists them along with all other limits.
+reason, and never stops the server. docs/reference/limits.md lists them along with all other limits.
 
 **Local clients** may send requests that change configuration or destroy data. Without accounts, being on the server's
 machine is the authorization. A request is local if it comes from a loopback address, or from the same address that it

@@ -2,7 +2,7 @@
 
 A request code without an entry in `BODY_LIMITS` gets `DEFAULT_LIMIT`, so a new request is bounded by default. These
 limits bound the cost of decoding. Each handler separately limits the number of topics, queues or messages in a request.
-docs/limits.md lists both.
+docs/reference/limits.md lists both.
 """
 
 from __future__ import annotations

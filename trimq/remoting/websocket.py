@@ -6,7 +6,7 @@ buffering, accounting and timeouts stay in one place, `FrameDecoder`.
 
 wsproto implements the protocol (sans-I/O, RFC 6455). The codec works on any stream, under Trio or asyncio. No
 extensions are negotiated: producers already compress bodies, and a compressed message could expand to any size.
-docs/decisions/0006 explains why trio-websocket is not used.
+Decision 0006 explains why trio-websocket is not used.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@
 
 The name server, brokers and client are the real code. The network, disks, time and randomness are simulated, so sleeps
 take no real time and the same seed gives the same run in any process. The scenario must be deterministic too: wait with
-`trio.sleep`, take random numbers from `sim.rng`, and use no threads, sockets or files. See docs/simulation.md.
+`trio.sleep`, take random numbers from `sim.rng`, and use no threads, sockets or files.
+See docs/internals/simulation.md.
 
 This package needs the server packages (`broker`, `namesrv`, `raft`), which are part of the distribution. It patches
 Trio's scheduler, so use it only in tests.

@@ -5,7 +5,7 @@ crash, a simulated one runs `finally` blocks, and they must not be able to save 
 rebuilds all its objects from the disk.
 
 A simulated disk is the in-memory file system, driven by the simulation's clock. It exposes its synced content, so that
-the simulation's checks can verify durability without trusting the replicas (see docs/simulation.md).
+the simulation's checks can verify durability without trusting the replicas (see docs/internals/simulation.md).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ T = TypeVar("T")
 
 HARD_STATE = "hard-state"
 _CRC_AT = 60
-"""Offset of the CRC in a log entry's header (docs/protocol.md)."""
+"""Offset of the CRC in a log entry's header (docs/internals/protocol.md)."""
 
 
 class SimDisk(MemoryFileSystem):

@@ -2,7 +2,7 @@
 
 Codes from 9000 to 9999 are trimq extensions. The others are Apache RocketMQ's (its classes RequestCode and
 ResponseCode, releases 4.9 to 5.3). RocketMQ's servers respond to an extension with REQUEST_CODE_NOT_SUPPORTED, and a
-client never receives one unless it has sent HELLO. `docs/protocol.md` describes how trimq handles each code.
+client never receives one unless it has sent HELLO. `docs/internals/protocol.md` describes how trimq handles each code.
 """
 
 from __future__ import annotations

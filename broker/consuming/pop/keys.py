@@ -1,4 +1,4 @@
-"""Order per key: which of a queue's unfinished messages is the next of its order key (docs/decisions/0035).
+"""Order per key: which of a queue's unfinished messages is the next of its order key (decision 0035).
 
 A pop by key passes over a message whose key has an earlier unfinished one, and *parks* it under a ready lease. The log
 does not record keys. The leader knows them from reading, and reads the leased messages again whenever it has lost

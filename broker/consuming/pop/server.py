@@ -2,7 +2,7 @@
 
 A pop's messages are selected in the leader's view, and leased in the log in the same step, without an `await`. The
 response is sent when the lease is committed. No two consumers therefore hold the same message at once, and a handle
-stays valid under the next leader (docs/decisions/0004). A pop that finds nothing is held until messages are available.
+stays valid under the next leader (decision 0004). A pop that finds nothing is held until messages are available.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One consumer group in one topic, as the leader serves its pops (docs/decisions/0030).
+"""One consumer group in one topic, as the leader serves its pops (decision 0030).
 
 All kinds of pops are validated, held, leased and answered alike (`broker.consuming.pop.server`). They differ in their
 subscription's strategy, which decides which messages come next.

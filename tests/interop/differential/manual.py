@@ -1,4 +1,4 @@
-"""The table of known differences in docs/protocol.md."""
+"""The table of known differences in docs/internals/protocol.md."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.interop.differential.transcript import ABSENT, Difference
 
-PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
+PAGE = Path(__file__).parents[3] / "docs/internals/protocol.md"
 Row = list[list[str]]
 """For each part of a `Difference`, patterns of which one must match. An empty list matches any present value."""
 

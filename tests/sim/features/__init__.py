@@ -1,1 +1,1 @@
-"""Simulation workloads for the message features, each with its own checker (docs/simulation.md)."""
+"""Simulation workloads for the message features, each with its own checker (docs/internals/simulation.md)."""

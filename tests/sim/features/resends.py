@@ -1,6 +1,6 @@
 """Clients without sequence numbers retry through any replica, and deliberately resend some messages.
 
-Two violations are checked (docs/protocol.md, section 5.3):
+Two violations are checked (docs/internals/protocol.md, section 5.3):
 
 - *retry stored*: the attempts of one send must store only one copy.
 - *resend dropped*: two acknowledged sends of one message must store two copies.
@@ -43,7 +43,7 @@ __all__ = ["ACCEPTED", "Resends"]
 ACCEPTED = ("retry stored twice: ", "resend dropped: ")
 """Prefixes of the states that count the documented exceptions."""
 
-# The limits documented in docs/protocol.md.
+# The limits documented in docs/internals/protocol.md.
 PATIENCE_S = 0.5
 LOSS_S = 5.0
 QUERY_S = 1.0

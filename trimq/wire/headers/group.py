@@ -1,4 +1,4 @@
-"""Headers for managing replica groups: codes 9002 to 9008, trimq extensions (docs/protocol.md 5.5, 5.6).
+"""Headers for managing replica groups: codes 9002 to 9008, trimq extensions (docs/internals/protocol.md 5.5, 5.6).
 
 Operators send all of these except 9007, with which a slave joins its group.
 """

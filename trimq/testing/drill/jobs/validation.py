@@ -9,7 +9,7 @@
 * early: a delayed job started before its time;
 * bad_exits: a worker exited by itself, or did not exit with status 0 on SIGTERM.
 
-A crash explains a repeat only as docs/guarantees.md allows. An attempt is *unconfirmed* from its start until
+A crash explains a repeat only as docs/reference/guarantees.md allows. An attempt is *unconfirmed* from its start until
 `_confirmation_s` after its end, not counting time without a leader. Within that time its worker must have been killed
 or, if the job was popped, a replica group must have had no leader for the invisible time. So an ordinary failover
 explains no repeat.
