@@ -6,11 +6,11 @@
 
     @app.task(timeout=30)
     async def bill(order_id: int, amount: Decimal) -> Invoice:
-        ...
+        return Invoice(order_id, amount)
 
     @app.on("orders", group="audit")
     async def record(order: Order) -> None:
-        ...
+        print(order.id, order.amount)
 
 Run it with `trimq run module:app`, with `app.run()`, or inside a web application: `FastAPI(lifespan=app.lifespan)`.
 """
@@ -176,6 +176,12 @@ _own_runs: ContextVar[tuple[Run, ...]] = ContextVar("own_runs", default=())
 class App:
     """A service that consists of tasks and message handlers, which are registered with `task` and `on`.
 
+        app = App(name="shop")
+
+        @app.task
+        async def send_receipt(order_id: int) -> None:
+            print("thank you for order", order_id)
+
     Run it with `trimq run module:app`, `run`, `open` or `lifespan`.
 
     Args:
@@ -218,6 +224,10 @@ class App:
     def mq(self) -> Client:
         """The application's client. Raises `RuntimeError` if the application is not running.
 
+            @app.on("orders", group="billing")
+            async def remind(order: Order) -> None:
+                await app.mq.send("reminders", order, delay=timedelta(days=3))
+
         Its calls, and those of its `admin`, can also be awaited in the event loop of another thread.
         """
         run = self._current_run()
@@ -227,7 +237,14 @@ class App:
 
     @property
     def blocking(self) -> blocking.Client:
-        """The same client with a blocking API, for threads such as those of plain `def` handlers and web views."""
+        """The same client with a blocking API, for threads such as those of plain `def` handlers and web views.
+
+        For example:
+
+            @app.on("orders", group="billing")
+            def remind(order: Order) -> None:
+                app.blocking.send("reminders", order, delay=timedelta(days=3))
+        """
         from trimq.blocking.client import Client as BlockingClient
 
         run = self._current_run()
@@ -289,8 +306,16 @@ class App:
     def task(self, function: Callable[..., object] | None = None, /, **options: Unpack[TaskOptions]) -> object:
         """Declare a function as a `Task`, whose `send` has a worker run it. See `TaskOptions` for the options.
 
+            @app.task(timeout=30, retry=trimq.RetryPolicy(max_attempts=5, delays=[1, 10, 60]))
+            async def bill(order_id: int, amount: Decimal) -> Invoice:
+                return Invoice(order_id, amount)
+
         Its jobs are kept until they are done, and those sent before the first worker starts are run too. Arguments and
         results are JSON, validated against the annotations. A plain function runs in a worker thread.
+
+        Raises:
+            BadRequest: if an option is invalid, or another task or handler has the same topic or consumer group.
+            TypeError: if an option is unknown.
         """
         _check_options("task", options, TaskOptions)
         if function is None:
@@ -332,6 +357,12 @@ class App:
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function as the handler for a topic.
 
+            @app.on("orders", group="billing", to="bills")
+            async def make_invoice(order: Order) -> Invoice:
+                if order.amount <= 0:
+                    raise trimq.DeadLetter("nothing to bill")
+                return Invoice(order.id, order.amount)
+
         Each parameter's annotation selects what it receives: the `Received` message, or its body as `bytes`, `str`, or
         any type that `Received.json` can decode. A body that fails validation becomes a dead letter. A plain function
         runs in a worker thread.
@@ -346,6 +377,10 @@ class App:
             pop: Share individual messages (`Client.pop`) instead of queues (`Client.subscribe`).
             retry: The group's retry policy, which is stored on the brokers at startup.
             options: The other options of `Client.subscribe` or `Client.pop`.
+
+        Raises:
+            BadRequest: if an option is invalid, or the group has a handler for this topic or with other options.
+            TypeError: if an option is unknown, or does not go with `pop`.
         """
         shared: dict[str, Any] = {**options}
         _check_options("on", shared, HandlerOptions)
@@ -380,6 +415,11 @@ class App:
     def middleware(self, function: M) -> M:
         """Register `async def function(message, call_next)` as middleware, which wraps every handler.
 
+            @app.middleware
+            async def log_attempts(message, call_next):
+                logging.info("attempt %d at message %s", message.attempt, message.id)
+                return await call_next(message)
+
         The middleware that is registered first is the outermost. Use this method as a decorator.
         """
         self._middleware.append(function)
@@ -392,11 +432,19 @@ class App:
         database connection, a logging context, an error tracker's scope. It sees the handler's exception, but cannot
         suppress it. An exception of its own fails the attempt. The hook that is registered first is the outermost.
 
+            current_job = contextvars.ContextVar("current_job")
+
             @app.hook
             @contextlib.contextmanager
-            def tag_logs(message):
-                with structlog.contextvars.bound_contextvars(job=message.id):
+            def name_the_job(message):
+                token = current_job.set(message.id)
+                try:
                     yield
+                finally:
+                    current_job.reset(token)
+
+        Raises:
+            BadRequest: if the function is async, or is a generator without `contextlib.contextmanager`.
         """
         if is_async(function) or any(map(inspect.isasyncgenfunction, (function, inspect.unwrap(function)))):
             raise BadRequest("a hook may run in a thread, so it cannot be async", advice="use @app.middleware")
@@ -408,6 +456,16 @@ class App:
     def resource(self, function: R) -> R:
         """Register an async generator that sets up a resource, yields once, and tears it down.
 
+            @app.resource
+            async def database() -> AsyncIterator[sqlite3.Connection]:
+                with contextlib.closing(sqlite3.connect("shop.db")) as db:
+                    yield db
+
+            @app.on("orders", group="ledger")
+            async def record(order: Order, db: sqlite3.Connection) -> None:
+                with db:
+                    db.execute("insert or ignore into orders values (?)", [order.id])
+
         Setup runs before the first handler starts, and teardown after the last one ends. If it is annotated as
         `AsyncIterator[Database]`, every parameter of type `Database` in a task, a handler or a later resource receives
         what it yields. Use this method as a decorator.
@@ -417,6 +475,11 @@ class App:
 
     def override(self, kind: type[T], value: T) -> AbstractContextManager[None]:
         """Return a block in which handlers get `value` instead of the resource of this type. For tests.
+
+            def test_an_order_is_recorded(mq_app, db):
+                with app.override(sqlite3.Connection, db):
+                    mq_app(app).send("orders", Order(id=42, amount=30))
+                assert db.execute("select id from orders").fetchall() == [(42,)]
 
         If the application starts inside the block, that resource is not set up.
         """
@@ -445,6 +508,10 @@ class App:
 
     def open(self, namesrv: str | Sequence[str] | None = None) -> AbstractAsyncContextManager[Self]:
         """Return an async context manager that handles messages while its block runs.
+
+            async with app.open():
+                job = await bill.send(42, Decimal("9.90"))
+                print(await job.result())
 
         `namesrv` overrides the application's name server address.
         """
@@ -508,13 +575,29 @@ class App:
 
     @asynccontextmanager
     async def sending(self, _: object = None) -> AsyncIterator[None]:
-        """Return a block in which tasks can be sent, and none run. It also serves as a web application's lifespan."""
+        """Return a block in which tasks can be sent, and none run.
+
+            async with app.sending():
+                await bill.send(42, Decimal("9.90"))
+
+        It also serves as a web application's lifespan:
+
+            api = FastAPI(lifespan=app.sending)
+        """
         async with nullcontext() if self._hosted else self._connected(None, only_sends=True):
             yield
 
     @asynccontextmanager
     async def relay(self, database: str | os.PathLike[str] | Connection) -> AsyncIterator[Relay]:
-        """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does."""
+        """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does.
+
+        For example:
+
+            with db:
+                outbox.put(db, bill.message(42, Decimal("9.90")))
+            async with app.relay("shop.db") as relay:
+                await relay.drain()  # a service would stay in this block
+        """
         here = [run for run in self._lasting_runs() if run.thread == threading.get_ident()]
         async with nullcontext(here[0]) if here else self._connected(self._hosted, only_sends=True) as run:
             client = run.client
@@ -563,12 +646,23 @@ class App:
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:
-        """Like `open`, but in the form of a lifespan handler for FastAPI, Starlette and Litestar."""
+        """Like `open`, but in the form of a lifespan handler for FastAPI, Starlette and Litestar.
+
+        For example:
+
+            api = FastAPI(lifespan=app.lifespan)
+        """
         async with self.open():
             yield
 
     def run(self, *, backend: str = "trio") -> None:
-        """Handle messages until Ctrl-C or SIGTERM. Pass `backend="asyncio"` if the handlers need asyncio."""
+        """Handle messages until Ctrl-C or SIGTERM. Pass `backend="asyncio"` if the handlers need asyncio.
+
+        For example:
+
+            if __name__ == "__main__":
+                app.run(backend="asyncio")
+        """
         self._run(backend, threading.Event(), lambda: None)
 
     def _run(

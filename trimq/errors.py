@@ -12,13 +12,14 @@
     ├── NotStored               the message was definitely not stored; it can be sent again
     ├── SendUnknown             the message may have been stored: .id; send the same Message again
     ├── NoReply                 a request got no reply in time: .id; it may still be processed
+    │   └── RequestFailed       its handler has failed, and would not be called again in time
     ├── Busy                    the server is overloaded: .retry_after
     ├── Denied                  authentication or authorization failed
     └── Disconnected            a connection was lost; the request may have arrived
         └── ConnectFailed       no connection could be opened; nothing was sent
 
-Applications catch the specific classes, and servers catch `BadInput` for each connection. An error response or a lost
-connection is translated into one of these once, with the cause attached (`raise ... from`).
+An error response or a lost connection is translated into one of these once, with the cause attached as `__cause__`.
+Applications catch the specific classes, and servers catch `BadInput` for each connection.
 """
 
 from __future__ import annotations
@@ -49,6 +50,11 @@ __all__ = [
 class TrimqError(Exception):
     """The base class of trimq's errors.
 
+        try:
+            await mq.send("orders", {"id": 42, "amount": 30})
+        except trimq.errors.TrimqError as error:
+            print("try again later:" if error.retriable else "failed:", error)
+
     `message` describes the failure, and `advice`, which may be empty, suggests what to do. `str()` includes both.
     `reason` is a server's stable word for why it refused, such as `missing_right`, or "". Test it, never the text.
     """
@@ -73,11 +79,11 @@ class TrimqError(Exception):
 
 
 class BadInput(TrimqError):
-    """Raised when external data is malformed. Such data never causes an assertion; the message includes the value."""
+    """Raised when data from a peer or a file is malformed. The message includes the value."""
 
 
 class ProtocolError(BadInput):
-    """Raised when a peer violates the wire format. The connection's reader logs one line and closes it."""
+    """Raised when a peer violates the wire format. That is logged in one line, and the connection is closed."""
 
 
 class FrameTooLarge(ProtocolError):
@@ -94,7 +100,15 @@ class RecordError(ProtocolError):
 
 
 class BadRequest(TrimqError, ValueError):
-    """Raised when the call itself is invalid. Retrying it cannot succeed."""
+    """Raised when the call itself is invalid. Retrying it cannot succeed.
+
+    For example:
+
+        try:
+            await mq.send("new orders", "a lamp")  # a topic's name has no spaces
+        except trimq.errors.BadRequest as error:
+            print(error.message, error.advice)
+    """
 
 
 class BadName(BadRequest):
@@ -118,7 +132,15 @@ class BrokerError(TrimqError):
 
 
 class NoRoute(TrimqError):
-    """Raised when no broker is available for a request. The message says what is missing."""
+    """Raised when no broker is available for a request. The message says what is missing.
+
+    For example:
+
+        try:
+            await mq.admin.topic_info("ordres")
+        except trimq.errors.NoRoute as error:
+            print(error.message)
+    """
 
     default_advice = "run trimq doctor to check the cluster"
     retriable = True
@@ -138,6 +160,12 @@ class NotStored(TrimqError):
 
 class SendUnknown(TrimqError):
     """Raised when a send got no response in time, so the message may or may not have been stored.
+
+        message = trimq.Message.of("orders", {"id": 42, "amount": 30})
+        try:
+            await producer.send(message)
+        except trimq.errors.SendUnknown:
+            await producer.send(message)
 
     Send the same `Message` object again, and it is stored once. `id` is the message's id, and `reason` that of the last
     attempt that was refused.

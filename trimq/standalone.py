@@ -271,7 +271,10 @@ class ServerThread(ABC):
 class BrokerThread(ServerThread):
     """A name server and a broker on loopback, running in a background thread for the duration of a `with` block.
 
-    Data is stored in `directory`, or in memory if that is None.
+        with BrokerThread() as broker, blocking.connect(broker.namesrv) as mq:
+            mq.send("orders", "a lamp")
+
+    Data is stored in `directory`, or in memory if that is None. The `mq` fixture gives a test one that is running.
     """
 
     def __init__(

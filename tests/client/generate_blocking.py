@@ -14,6 +14,7 @@ import builtins
 import copy
 import dataclasses
 import inspect
+import re
 import subprocess
 import sys
 import textwrap
@@ -92,7 +93,8 @@ def docstring(text: str | None) -> str:
     if not text:
         return ""
     text = text.replace("\\", "\\\\").replace("async with ", "with ").replace("async for ", "for ")
-    text = text.replace("`async with`", "`with`").replace("await ", "")
+    text = text.replace("`async with`", "`with`").replace("async def ", "def ")
+    text = re.sub(r"\(await ([\w.]+\([^()]*\))\)\.", r"\1.", text).replace("await ", "")
     return '"""' + text + ('\n"""\n' if "\n" in text or len(text) > 106 else '"""\n')
 
 

@@ -164,6 +164,11 @@ class AccountAdmin(AdminBase):
     ) -> str:
         """Create an account and return its secret.
 
+            from trimq.admin.accounts import rights_of
+
+            await mq.admin.create_account("root", admin=True)
+            secret = await mq.admin.create_account("shop", rights=rights_of(send=["orders"]))
+
         The first account must be an admin, and enables authentication. A client that has no credentials then logs in as
         that admin, unless `log_in` is false.
 
@@ -246,7 +251,14 @@ class AccountAdmin(AdminBase):
         )
 
     async def grant(self, name: str, rights: Rights) -> list[Outcome]:
-        """Grant rights to an account. Use `rights_of` to build them."""
+        """Grant rights to an account. Use `rights_of` to build them.
+
+        For example:
+
+            from trimq.admin.accounts import rights_of
+
+            await mq.admin.grant("shop", rights_of(read=["orders"], use=["billing"]))
+        """
         outcomes = await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
         await self._warn_of_overlaps(name, rights)
         return outcomes
@@ -284,6 +296,8 @@ class AccountAdmin(AdminBase):
 
     async def rotate_secret(self, name: str, secret: str | None = None) -> str:
         """Add a second secret to an account and return it. The older one stays valid until `finish_rotation`.
+
+            secret = await mq.admin.rotate_secret("shop")  # deploy it, and then call finish_rotation
 
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
@@ -653,6 +667,10 @@ def rights_of(
     create: Sequence[str] = (),
 ) -> Rights:
     """Build the rights to send to, read and create topics, use and configure consumer groups, and view the cluster.
+
+        from trimq.admin.accounts import rights_of
+
+        rights = rights_of(send=["bills"], read=["orders"], use=["billing-*"])
 
     Names may end in `*`.
     """

@@ -24,12 +24,22 @@ __all__ = ["Admin", "open_admin"]
 class Admin(TopicAdmin, GroupAdmin, MessageAdmin, JobAdmin, HistoryAdmin, BrokerAdmin, AccountAdmin, QuotaAdmin):
     """The API for inspecting and changing a cluster, available as `Client.admin`.
 
+        await mq.admin.create_topic("bills", queues=4)
+        lag = await mq.admin.lag("billing")
+        print(lag.messages, "messages are waiting")
+
     A read raises `NoRoute` while a replica group that it needs is down. A change is sent to every replica group, or to
     those selected by `cluster` or `broker`. It raises `ChangeFailed` unless all of them apply it, and is safe to retry.
     """
 
     async def diagnose(self) -> list[Finding]:
-        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster."""
+        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster.
+
+        For example:
+
+            findings = await mq.admin.diagnose()
+            print([finding.seen for finding in findings])
+        """
         return await examine_with(_direct(self), self._instance.clock)
 
     async def invoke(self, addr: str, command: Command) -> Command:

@@ -317,6 +317,8 @@ class GroupAdmin(AdminBase):
     ) -> list[Outcome]:
         """Change the given settings of a consumer group, creating it unless `create` is false.
 
+            await mq.admin.update_group("billing", enabled=False)  # its members get no messages until it is enabled
+
         `settings` holds additional settings, under the names that `group_settings` returns.
         """
         check_group(name)
@@ -367,13 +369,25 @@ class GroupAdmin(AdminBase):
         return [outcome for outcome in await self.session.apply(delete, targets) if outcome.broker in knowing]
 
     async def lag(self, group: str, topic: str = "") -> Lag:
-        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics."""
+        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics.
+
+        For example:
+
+            lag = await mq.admin.lag("billing")
+            print(lag.messages, "messages are waiting, of which", lag.retries, "are retries")
+        """
         at = await self._routed.leaders(topic=topic)
         parts = await self._routed.read_each(partial(progress_at, self._routed, group, topic), at)
         return await self._lag(self._routed, group, parts, at)
 
     async def all_lags(self) -> dict[str, Lag]:
-        """Return the lag of every consumer group that has offsets, using one request per replica group."""
+        """Return the lag of every consumer group that has offsets, using one request per replica group.
+
+        For example:
+
+            for group, lag in (await mq.admin.all_lags()).items():
+                print(group, lag.messages)
+        """
         at = await self.session.leaders()
         listed = await self.session.read_each(partial(all_progress_at, self.session), at)
 
@@ -484,6 +498,8 @@ class GroupAdmin(AdminBase):
     async def set_retry_policy(self, group: str, policy: RetryPolicy) -> None:
         """Set a consumer group's retry policy in every replica group, creating the consumer group if necessary.
 
+            await mq.admin.set_retry_policy("billing", trimq.RetryPolicy(max_attempts=5, delays=[1, 10, 60]))
+
         Raises the error of the first replica group that rejects it. The call is safe to retry.
         """
         check_group(group)
@@ -509,7 +525,13 @@ class GroupAdmin(AdminBase):
         return len(led) == len(leaders)
 
     async def preview_reset(self, group: str, topic: str, to: Position) -> list[OffsetChange]:
-        """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
+        """Return the effect that `reset` would have on each queue of a topic, without changing anything.
+
+        For example:
+
+            for change in await mq.admin.preview_reset("billing", "orders", trimq.Start.LAST):
+                print(change.queue, "would skip", change.moves)
+        """
         await self._groups_of(topic)
         api = BrokerApi(self._instance)
         queues = (await self.lag(group, topic)).queues
@@ -529,6 +551,8 @@ class GroupAdmin(AdminBase):
         self, group: str, topic: str, *, to: Position, queue: Queue | None = None, force: bool = True
     ) -> Mapping[Queue, int]:
         """Reset a consumer group's offsets and return the new ones. Running members follow immediately.
+
+            await mq.admin.reset("billing", "orders", to=datetime.now(UTC) - timedelta(hours=1))
 
         `to` is a time, a `Start` or, together with `queue`, an offset in that queue. With `force=False`, offsets only
         move backwards. Raises `BrokerError` if the consumer group does not exist in any replica group.

@@ -149,7 +149,14 @@ class Buried:
         keys: Sequence[str] = (),
         properties: Mapping[str, str] | None = None,
     ) -> Buried:
-        """Return a copy for `redrive(edit=...)`. `properties` are added; an empty property or tag is removed."""
+        """Return a copy for `redrive(edit=...)`. `properties` are added; an empty property or tag is removed.
+
+        For example:
+
+            async with mq.admin.dead_letters("billing") as letters:
+                async for result in letters.redrive(edit=lambda letter: letter.edited(tag="corrected")):
+                    print(result.ok)
+        """
         merged = {**self.properties, **(properties or {})}
         return replace(
             self,
@@ -234,7 +241,14 @@ class DeadLetterAdmin(AdminBase):
     """The dead-letter methods of `Admin`."""
 
     def dead_letters(self, group: str) -> AbstractAsyncContextManager[DeadLetters]:
-        """Open a consumer group's dead letters for reading and redriving. Use it with `async with`."""
+        """Open a consumer group's dead letters for reading and redriving.
+
+        For example:
+
+            async with mq.admin.dead_letters("billing") as letters:
+                async for letter in letters.read():
+                    print(letter.id, letter.reason, letter.attempts)
+        """
         return self._open_dead_letters(group)
 
     @asynccontextmanager
@@ -252,7 +266,13 @@ class DeadLetterAdmin(AdminBase):
             yield DeadLetters(group, reader, producer, self._routed)
 
     async def dead_letter_queues(self, group: str = "") -> list[DeadLetterQueue]:
-        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first."""
+        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first.
+
+        For example:
+
+            for counts in await mq.admin.dead_letter_queues():
+                print(counts.group, counts.open, "of", counts.total)
+        """
         at = await self._routed.leaders(topic=dlq_topic(group) if group else "")
         groups = {check_group(group)} if group else set()
         if not group:
@@ -318,7 +338,13 @@ class DeadLetterAdmin(AdminBase):
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
 
     async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:
-        """Group a consumer group's dead letters by cause. Only the newest `limit` are counted."""
+        """Group a consumer group's dead letters by cause. Only the newest `limit` are counted.
+
+        For example:
+
+            for cause in (await mq.admin.dead_letter_reasons("billing")).reasons:
+                print(cause.open, cause.error_type, cause.reason)
+        """
         found: dict[tuple[str, str], Reason] = {}
         cursor = ""
         while True:
@@ -381,7 +407,14 @@ async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> 
 
 
 class DeadLetters:
-    """The dead letters of one consumer group. Only valid inside the block of `Admin.dead_letters`."""
+    """The dead letters of one consumer group. Only valid inside the block of `Admin.dead_letters`.
+
+    For example:
+
+        async with mq.admin.dead_letters("billing") as letters:
+            async for letter in letters.read(again=False):
+                print(letter.id, letter.reason)
+    """
 
     def __init__(self, group: str, reader: PullConsumer, producer: Producer, session: Session) -> None:
         self.group = group
@@ -476,6 +509,10 @@ class DeadLetters:
         mark: bool = False,
     ) -> AsyncIterator[Redriven]:
         """Redrive the given dead letters, or all that were not redriven before, and yield a result for each.
+
+            async with mq.admin.dead_letters("billing") as letters:
+                async for result in letters.redrive():
+                    print(result.letter.id, result.error or "redriven")
 
         Letters passed explicitly are recorded as redriven only if `mark` is true. A letter that cannot be sent yields
         its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since

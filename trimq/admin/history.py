@@ -127,7 +127,13 @@ class HistoryAdmin(AdminBase):
         return copies[0]
 
     async def schedules(self, topic: str | None = None) -> Sequence[Schedule]:
-        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics."""
+        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics.
+
+        For example:
+
+            for schedule in await mq.admin.schedules("reports"):
+                print(schedule.name, schedule.cron, schedule.due)
+        """
         await self._routed.require_all(topic=topic or "")
         found = await self._schedules(topic or "")
         if not found:
@@ -136,6 +142,8 @@ class HistoryAdmin(AdminBase):
 
     async def cancel_schedule(self, topic: str, name: str) -> bool:
         """Cancel a schedule. Returns False if the topic has no schedule with this name.
+
+            await mq.admin.cancel_schedule("reports", "morning")
 
         Raises `NoRoute` if a replica group of the topic is down, because it may have a copy.
         """
@@ -284,6 +292,9 @@ class HistoryAdmin(AdminBase):
 
     async def replay(self, group: str, offsets: Mapping[Queue, int]) -> None:
         """Start a new consumer group at the offsets returned by `savepoint_offsets` or `offsets_at`.
+
+            await mq.admin.create_savepoint("before-release")
+            await mq.admin.replay("billing-again", await mq.admin.savepoint_offsets("before-release", "orders"))
 
         Raises `BadRequest` and changes nothing if messages from those offsets on have been deleted, or if the group
         already has a different offset in one of the queues. An interrupted call is safe to retry.

@@ -80,25 +80,46 @@ class JobAdmin(DeadLetterAdmin):
         return JobQuery(self._instance, self._routed, topic, group or topic)
 
     async def job(self, topic: str, id: str, *, group: str = "") -> JobStatus:
-        """Return what has become of a job. Raises `NoRoute` if that may depend on a replica group that is down."""
+        """Return what has become of a job. Raises `NoRoute` if that may depend on a replica group that is down.
+
+        For example:
+
+            status = await mq.admin.job("shop-bill", job_id)
+            print(status.state, status.error)
+        """
         return await self._query(topic, group).status(id)
 
     async def _job_state(self, topic: str, group: str, id: str) -> JobStatus:
         return await self._query(topic, group).status(id, body_max=0)
 
     async def find_jobs(self, topic: str, key: str, *, group: str = "") -> Sequence[JobStatus]:
-        """Return the newest jobs with this id, idempotency key or message key, newest first."""
+        """Return the newest jobs with this id, idempotency key or message key, newest first.
+
+        For example:
+
+            for status in await mq.admin.find_jobs("shop-bill", "order-43"):
+                print(status.id, status.state)
+        """
         return await self._query(topic, group).find(key)
 
     async def cancel_job(self, topic: str, id: str, *, group: str = "") -> bool:
         """Remove a job that is not running, also a dead one. Return whether it is cancelled now.
+
+            await mq.admin.cancel_job("shop-bill", job_id)
 
         A scheduled job is recalled, so no other consumer group gets it either.
         """
         return await self._query(topic, group).cancel(id)
 
     async def retry_job(self, topic: str, id: str, *, group: str = "", again: bool = False) -> bool:
-        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other."""
+        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other.
+
+        For example:
+
+            page = await mq.admin.jobs("shop-bill", "dead")
+            for status in page.jobs:
+                await mq.admin.retry_job("shop-bill", status.id)
+        """
         query = self._query(topic, group)
         status = await query.hasten(id)
         is_repeated = again and status.state is JobState.DONE
@@ -131,6 +152,10 @@ class JobAdmin(DeadLetterAdmin):
     ) -> JobPage:
         """Return a page of the jobs in one state: unfinished ones oldest first, and the others newest first.
 
+            page = await mq.admin.jobs("shop-bill", "dead", limit=10)
+            for status in page.jobs:
+                print(status.id, status.error)
+
         With several replica groups, each fills an equal share of the page. Raises `NoRoute` if one is down.
         """
         states = [each.value for each in JobState if each is not JobState.UNKNOWN]
@@ -158,7 +183,13 @@ class JobAdmin(DeadLetterAdmin):
         return JobPage([each.status for each in listed], msgspec.json.encode(cursors).decode() if cursors else "")
 
     async def tasks(self, topic: str = "") -> list[TaskSummary]:
-        """Return the counts of all tasks that the account may see, or of those with one topic."""
+        """Return the counts of all tasks that the account may see, or of those with one topic.
+
+        For example:
+
+            for task in await mq.admin.tasks():
+                print(task.topic, task.waiting, task.running, task.dead)
+        """
         found = await tasks_at(self.session, await self.session.leaders(topic=topic), topic)
         if not found:  # which may be for lack of rights
             await self._visible(await tasks_at(self.session, await self.session.leaders()) if topic else [], "task")

@@ -186,6 +186,10 @@ class MessageAdmin(AdminBase):
     ) -> MessagePage:
         """Return a page of messages from a topic or one queue, without consuming them.
 
+            page = await mq.admin.browse("orders", limit=10)
+            for message in page.messages:
+                print(message.stored_at, message.text)
+
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
@@ -260,7 +264,13 @@ class MessageAdmin(AdminBase):
         until: datetime | None = None,
         limit: int = 32,
     ) -> Sequence[Received]:
-        """Return the messages with this business key or unique id, newest first. `limit` is at most 64."""
+        """Return the messages with this business key or unique id, newest first. `limit` is at most 64.
+
+        For example:
+
+            for message in await mq.admin.find("orders", "42"):  # sent with keys=["42"]
+                print(message.stored_at, message.text)
+        """
         return await self._by_key(topic, key, unique=False, since=since, until=until, limit=limit)
 
     async def _by_offset_id(self, message_id: str, groups: Sequence[str], *, at_leader: bool) -> Received | None:
@@ -413,6 +423,9 @@ class MessageAdmin(AdminBase):
 
     async def timers(self, topic: str | None = None, *, limit: int = 1_000) -> Sequence[Timed]:
         """Return the pending delayed messages of one topic or of all, sorted by due time.
+
+            for timed in await mq.admin.timers("reminders"):
+                print(timed.id, timed.due)
 
         At most about `limit` are returned per replica group.
         """

@@ -91,7 +91,17 @@ class Outcome:
 
 
 class ChangeFailed(TrimqError):
-    """At least one server did not apply a change. The call is safe to retry."""
+    """At least one server did not apply a change. The call is safe to retry.
+
+    For example:
+
+        from trimq.admin.session import ChangeFailed
+
+        try:
+            await mq.admin.update_topic("ordres", queues=16)
+        except ChangeFailed as error:
+            print([outcome.broker for outcome in error.outcomes if outcome.error], error.cause)
+    """
 
     def __init__(self, outcomes: Sequence[Outcome]) -> None:
         self.outcomes = outcomes

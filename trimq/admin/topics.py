@@ -220,6 +220,8 @@ class TopicAdmin(AdminBase):
     ) -> Topic:
         """Create or update a topic with `queues` queues in each running, undrained replica group, or in `groups`.
 
+            await mq.admin.create_topic("bills", queues=4)
+
         - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
           change, so once the topic has messages it stays in its replica groups.
@@ -313,6 +315,9 @@ class TopicAdmin(AdminBase):
 
     async def list_topics(self, *, system: bool = False) -> list[TopicInfo]:
         """Return all topics with their settings, sorted by name.
+
+            for topic in await mq.admin.list_topics():
+                print(topic.name, topic.queues)
 
         `system` includes system, retry and dead-letter topics.
         """
@@ -409,7 +414,13 @@ class TopicAdmin(AdminBase):
         return Rate(sum(rate for rate, _ in parts), sum(day for _, day in parts))
 
     async def describe_topic(self, name: str) -> TopicDetails:
-        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist.
+
+        For example:
+
+            topic = await mq.admin.describe_topic("orders")
+            print(topic.messages, "messages, read by", topic.readers)
+        """
         info = await self.topic_info(name)
         queues, readers = await self.topic_queues(name), await self.topic_readers(name)
         return TopicDetails(info, queues, readers, await self.topic_rate(name))
@@ -507,6 +518,8 @@ class TopicAdmin(AdminBase):
     ) -> list[Outcome]:
         """Change the given settings of an existing topic. `queues` is the number per replica group.
 
+            await mq.admin.update_topic("orders", queues=16)
+
         Lowering `write_queues` first lets consumers drain the other queues before they are removed.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
@@ -550,6 +563,8 @@ class TopicAdmin(AdminBase):
     ) -> list[Outcome]:
         """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit.
 
+            await mq.admin.set_retention("orders", age="2d", queue_size="500MiB")
+
         `until_done` turns keeping unfinished messages on or off.
         """
         wanted = _limits(age, queue_size)
@@ -566,7 +581,12 @@ class TopicAdmin(AdminBase):
     async def purge_topic(
         self, name: str, *, before: datetime | None = None, cluster: str | None = None, broker: str | None = None
     ) -> list[Outcome]:
-        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed."""
+        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed.
+
+        For example:
+
+            await mq.admin.purge_topic("orders", before=datetime.now(UTC) - timedelta(days=1))
+        """
         header = PurgeTopicHeader(topic=name, before=None if before is None else to_ms(before))
 
         async def purge(target: str) -> str:

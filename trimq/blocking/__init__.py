@@ -7,7 +7,7 @@
         with mq.subscribe("orders", group="billing") as orders:
             for message in orders:
                 with message:
-                    ...
+                    print(message.json())
 
 The process's one background thread runs the asynchronous client, and each call waits for its result from that thread.
 Under gevent it blocks only its greenlet. The guarantees are the same, every object is thread-safe, and concurrent sends
@@ -136,6 +136,9 @@ def connect(
 ) -> AbstractContextManager[Client]:
     """Open a blocking `Client` for the duration of a `with` block.
 
+        with blocking.connect() as mq:
+            mq.send("orders", {"id": 42, "amount": 30}, timeout=5)
+
     Takes the same arguments as `trimq.connect`.
     """
     opening = asynchronous.connect(
@@ -156,6 +159,8 @@ _shared: dict[tuple[object, str], Client] = {}
 
 def shared(namesrv: str | Sequence[str] | None = None, **connection: Unpack[ConnectOptions]) -> Client:
     """Return the process-wide client for these arguments, which are the same as for `connect`.
+
+        blocking.shared().send("orders", {"id": 42, "amount": 30})
 
     The first call opens the client, and it is closed when Python exits. Use this where a `with` block does not fit, as
     in Django or Flask views. Call it at the point of use: a forked worker then gets its own client.

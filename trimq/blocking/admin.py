@@ -48,7 +48,13 @@ class Admin:
         self._portal = portal
 
     def diagnose(self, *, timeout: float | None = None) -> list[Finding]:
-        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster."""
+        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster.
+
+        For example:
+
+            findings = mq.admin.diagnose()
+            print([finding.seen for finding in findings])
+        """
         return self._portal.call(self._inner.diagnose, timeout)
 
     def invoke(self, addr: str, command: Command, *, timeout: float | None = None) -> Command:
@@ -68,6 +74,8 @@ class Admin:
         timeout: float | None = None,
     ) -> Topic:
         """Create or update a topic with `queues` queues in each running, undrained replica group, or in `groups`.
+
+            mq.admin.create_topic("bills", queues=4)
 
         - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
@@ -102,6 +110,9 @@ class Admin:
 
     def list_topics(self, *, system: bool = False, timeout: float | None = None) -> list[TopicInfo]:
         """Return all topics with their settings, sorted by name.
+
+            for topic in mq.admin.list_topics():
+                print(topic.name, topic.queues)
 
         `system` includes system, retry and dead-letter topics.
         """
@@ -141,7 +152,13 @@ class Admin:
         return self._portal.call(partial(self._inner.topic_rate, name, group), timeout)
 
     def describe_topic(self, name: str, *, timeout: float | None = None) -> TopicDetails:
-        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist.
+
+        For example:
+
+            topic = mq.admin.describe_topic("orders")
+            print(topic.messages, "messages, read by", topic.readers)
+        """
         return self._portal.call(partial(self._inner.describe_topic, name), timeout)
 
     def put_topic(
@@ -203,6 +220,8 @@ class Admin:
     ) -> list[Outcome]:
         """Change the given settings of an existing topic. `queues` is the number per replica group.
 
+            mq.admin.update_topic("orders", queues=16)
+
         Lowering `write_queues` first lets consumers drain the other queues before they are removed.
         """
         return self._portal.call(
@@ -232,6 +251,8 @@ class Admin:
     ) -> list[Outcome]:
         """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit.
 
+            mq.admin.set_retention("orders", age="2d", queue_size="500MiB")
+
         `until_done` turns keeping unfinished messages on or off.
         """
         return self._portal.call(
@@ -256,7 +277,12 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed."""
+        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed.
+
+        For example:
+
+            mq.admin.purge_topic("orders", before=datetime.now(UTC) - timedelta(days=1))
+        """
         return self._portal.call(
             partial(self._inner.purge_topic, name, before=before, cluster=cluster, broker=broker), timeout
         )
@@ -305,6 +331,8 @@ class Admin:
     ) -> list[Outcome]:
         """Change the given settings of a consumer group, creating it unless `create` is false.
 
+            mq.admin.update_group("billing", enabled=False)  # its members get no messages until it is enabled
+
         `settings` holds additional settings, under the names that `group_settings` returns.
         """
         return self._portal.call(
@@ -342,11 +370,23 @@ class Admin:
         )
 
     def lag(self, group: str, topic: str = "", *, timeout: float | None = None) -> Lag:
-        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics."""
+        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics.
+
+        For example:
+
+            lag = mq.admin.lag("billing")
+            print(lag.messages, "messages are waiting, of which", lag.retries, "are retries")
+        """
         return self._portal.call(partial(self._inner.lag, group, topic), timeout)
 
     def all_lags(self, *, timeout: float | None = None) -> dict[str, Lag]:
-        """Return the lag of every consumer group that has offsets, using one request per replica group."""
+        """Return the lag of every consumer group that has offsets, using one request per replica group.
+
+        For example:
+
+            for group, lag in mq.admin.all_lags().items():
+                print(group, lag.messages)
+        """
         return self._portal.call(self._inner.all_lags, timeout)
 
     def group_members(self, group: str, *, broker: str | None = None, timeout: float | None = None) -> Members:
@@ -379,6 +419,8 @@ class Admin:
     def set_retry_policy(self, group: str, policy: RetryPolicy, *, timeout: float | None = None) -> None:
         """Set a consumer group's retry policy in every replica group, creating the consumer group if necessary.
 
+            mq.admin.set_retry_policy("billing", trimq.RetryPolicy(max_attempts=5, delays=[1, 10, 60]))
+
         Raises the error of the first replica group that rejects it. The call is safe to retry.
         """
         self._portal.call(partial(self._inner.set_retry_policy, group, policy), timeout)
@@ -386,7 +428,13 @@ class Admin:
     def preview_reset(
         self, group: str, topic: str, to: Position, *, timeout: float | None = None
     ) -> list[OffsetChange]:
-        """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
+        """Return the effect that `reset` would have on each queue of a topic, without changing anything.
+
+        For example:
+
+            for change in mq.admin.preview_reset("billing", "orders", trimq.Start.LAST):
+                print(change.queue, "would skip", change.moves)
+        """
         return self._portal.call(partial(self._inner.preview_reset, group, topic, to), timeout)
 
     def reset(
@@ -400,6 +448,8 @@ class Admin:
         timeout: float | None = None,
     ) -> Mapping[Queue, int]:
         """Reset a consumer group's offsets and return the new ones. Running members follow immediately.
+
+            mq.admin.reset("billing", "orders", to=datetime.now(UTC) - timedelta(hours=1))
 
         `to` is a time, a `Start` or, together with `queue`, an offset in that queue. With `force=False`, offsets only
         move backwards. Raises `BrokerError` if the consumer group does not exist in any replica group.
@@ -431,6 +481,10 @@ class Admin:
         timeout: float | None = None,
     ) -> MessagePage:
         """Return a page of messages from a topic or one queue, without consuming them.
+
+            page = mq.admin.browse("orders", limit=10)
+            for message in page.messages:
+                print(message.stored_at, message.text)
 
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
@@ -473,7 +527,13 @@ class Admin:
         limit: int = 32,
         timeout: float | None = None,
     ) -> Sequence[AsyncReceived]:
-        """Return the messages with this business key or unique id, newest first. `limit` is at most 64."""
+        """Return the messages with this business key or unique id, newest first. `limit` is at most 64.
+
+        For example:
+
+            for message in mq.admin.find("orders", "42"):  # sent with keys=["42"]
+                print(message.stored_at, message.text)
+        """
         return self._portal.call(partial(self._inner.find, topic, key, since=since, until=until, limit=limit), timeout)
 
     def track(self, message: AsyncReceived, *, timeout: float | None = None) -> Sequence[Track]:
@@ -499,6 +559,9 @@ class Admin:
     def timers(self, topic: str | None = None, *, limit: int = 1000, timeout: float | None = None) -> Sequence[Timed]:
         """Return the pending delayed messages of one topic or of all, sorted by due time.
 
+            for timed in mq.admin.timers("reminders"):
+                print(timed.id, timed.due)
+
         At most about `limit` are returned per replica group.
         """
         return self._portal.call(partial(self._inner.timers, topic, limit=limit), timeout)
@@ -522,15 +585,29 @@ class Admin:
         return self._portal.call(partial(self._inner.queue_index, queue, offset, count, group=group), timeout)
 
     def job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> JobStatus:
-        """Return what has become of a job. Raises `NoRoute` if that may depend on a replica group that is down."""
+        """Return what has become of a job. Raises `NoRoute` if that may depend on a replica group that is down.
+
+        For example:
+
+            status = mq.admin.job("shop-bill", job_id)
+            print(status.state, status.error)
+        """
         return self._portal.call(partial(self._inner.job, topic, id, group=group), timeout)
 
     def find_jobs(self, topic: str, key: str, *, group: str = "", timeout: float | None = None) -> Sequence[JobStatus]:
-        """Return the newest jobs with this id, idempotency key or message key, newest first."""
+        """Return the newest jobs with this id, idempotency key or message key, newest first.
+
+        For example:
+
+            for status in mq.admin.find_jobs("shop-bill", "order-43"):
+                print(status.id, status.state)
+        """
         return self._portal.call(partial(self._inner.find_jobs, topic, key, group=group), timeout)
 
     def cancel_job(self, topic: str, id: str, *, group: str = "", timeout: float | None = None) -> bool:
         """Remove a job that is not running, also a dead one. Return whether it is cancelled now.
+
+            mq.admin.cancel_job("shop-bill", job_id)
 
         A scheduled job is recalled, so no other consumer group gets it either.
         """
@@ -539,7 +616,14 @@ class Admin:
     def retry_job(
         self, topic: str, id: str, *, group: str = "", again: bool = False, timeout: float | None = None
     ) -> bool:
-        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other."""
+        """Run a retrying or dead job now, and with `again` also one that is done. Return False for any other.
+
+        For example:
+
+            page = mq.admin.jobs("shop-bill", "dead")
+            for status in page.jobs:
+                mq.admin.retry_job("shop-bill", status.id)
+        """
         return self._portal.call(partial(self._inner.retry_job, topic, id, group=group, again=again), timeout)
 
     def jobs(
@@ -554,6 +638,10 @@ class Admin:
     ) -> JobPage:
         """Return a page of the jobs in one state: unfinished ones oldest first, and the others newest first.
 
+            page = mq.admin.jobs("shop-bill", "dead", limit=10)
+            for status in page.jobs:
+                print(status.id, status.error)
+
         With several replica groups, each fills an equal share of the page. Raises `NoRoute` if one is down.
         """
         return self._portal.call(
@@ -561,7 +649,13 @@ class Admin:
         )
 
     def tasks(self, topic: str = "", *, timeout: float | None = None) -> list[TaskSummary]:
-        """Return the counts of all tasks that the account may see, or of those with one topic."""
+        """Return the counts of all tasks that the account may see, or of those with one topic.
+
+        For example:
+
+            for task in mq.admin.tasks():
+                print(task.topic, task.waiting, task.running, task.dead)
+        """
         return self._portal.call(partial(self._inner.tasks, topic), timeout)
 
     def task(self, topic: str, *, group: str = "", timeout: float | None = None) -> TaskSummary:
@@ -569,11 +663,24 @@ class Admin:
         return self._portal.call(partial(self._inner.task, topic, group=group), timeout)
 
     def dead_letters(self, group: str, *, timeout: float | None = None) -> AbstractContextManager[DeadLetters]:
-        """Open a consumer group's dead letters for reading and redriving. Use it with `with`."""
+        """Open a consumer group's dead letters for reading and redriving.
+
+        For example:
+
+            with mq.admin.dead_letters("billing") as letters:
+                for letter in letters.read():
+                    print(letter.id, letter.reason, letter.attempts)
+        """
         return self._portal.open(self._inner.dead_letters(group), DeadLetters, timeout, "dead_letters")
 
     def dead_letter_queues(self, group: str = "", *, timeout: float | None = None) -> list[DeadLetterQueue]:
-        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first."""
+        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first.
+
+        For example:
+
+            for counts in mq.admin.dead_letter_queues():
+                print(counts.group, counts.open, "of", counts.total)
+        """
         return self._portal.call(partial(self._inner.dead_letter_queues, group), timeout)
 
     def browse_dead_letters(
@@ -605,7 +712,13 @@ class Admin:
         )
 
     def dead_letter_reasons(self, group: str, *, limit: int = 10000, timeout: float | None = None) -> Reasons:
-        """Group a consumer group's dead letters by cause. Only the newest `limit` are counted."""
+        """Group a consumer group's dead letters by cause. Only the newest `limit` are counted.
+
+        For example:
+
+            for cause in mq.admin.dead_letter_reasons("billing").reasons:
+                print(cause.open, cause.error_type, cause.reason)
+        """
         return self._portal.call(partial(self._inner.dead_letter_reasons, group, limit=limit), timeout)
 
     def set_schedule(
@@ -615,11 +728,19 @@ class Admin:
         return self._portal.call(partial(self._inner.set_schedule, message, name, cron, zone), timeout)
 
     def schedules(self, topic: str | None = None, *, timeout: float | None = None) -> Sequence[Schedule]:
-        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics."""
+        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics.
+
+        For example:
+
+            for schedule in mq.admin.schedules("reports"):
+                print(schedule.name, schedule.cron, schedule.due)
+        """
         return self._portal.call(partial(self._inner.schedules, topic), timeout)
 
     def cancel_schedule(self, topic: str, name: str, *, timeout: float | None = None) -> bool:
         """Cancel a schedule. Returns False if the topic has no schedule with this name.
+
+            mq.admin.cancel_schedule("reports", "morning")
 
         Raises `NoRoute` if a replica group of the topic is down, because it may have a copy.
         """
@@ -671,6 +792,9 @@ class Admin:
 
     def replay(self, group: str, offsets: Mapping[Queue, int], *, timeout: float | None = None) -> None:
         """Start a new consumer group at the offsets returned by `savepoint_offsets` or `offsets_at`.
+
+            mq.admin.create_savepoint("before-release")
+            mq.admin.replay("billing-again", mq.admin.savepoint_offsets("before-release", "orders"))
 
         Raises `BadRequest` and changes nothing if messages from those offsets on have been deleted, or if the group
         already has a different offset in one of the queues. An interrupted call is safe to retry.
@@ -879,6 +1003,11 @@ class Admin:
     ) -> str:
         """Create an account and return its secret.
 
+            from trimq.admin.accounts import rights_of
+
+            mq.admin.create_account("root", admin=True)
+            secret = mq.admin.create_account("shop", rights=rights_of(send=["orders"]))
+
         The first account must be an admin, and enables authentication. A client that has no credentials then logs in as
         that admin, unless `log_in` is false.
 
@@ -902,7 +1031,14 @@ class Admin:
         return self._portal.call(partial(self._inner.delete_account, name), timeout)
 
     def grant(self, name: str, rights: Rights, *, timeout: float | None = None) -> list[Outcome]:
-        """Grant rights to an account. Use `rights_of` to build them."""
+        """Grant rights to an account. Use `rights_of` to build them.
+
+        For example:
+
+            from trimq.admin.accounts import rights_of
+
+            mq.admin.grant("shop", rights_of(read=["orders"], use=["billing"]))
+        """
         return self._portal.call(partial(self._inner.grant, name, rights), timeout)
 
     def revoke(self, name: str, rights: Rights, *, timeout: float | None = None) -> list[Outcome]:
@@ -925,6 +1061,8 @@ class Admin:
 
     def rotate_secret(self, name: str, secret: str | None = None, *, timeout: float | None = None) -> str:
         """Add a second secret to an account and return it. The older one stays valid until `finish_rotation`.
+
+            secret = mq.admin.rotate_secret("shop")  # deploy it, and then call finish_rotation
 
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
@@ -1026,6 +1164,10 @@ class DeadLetters:
         timeout: float | None = None,
     ) -> Iterator[Redriven]:
         """Redrive the given dead letters, or all that were not redriven before, and yield a result for each.
+
+            with mq.admin.dead_letters("billing") as letters:
+                for result in letters.redrive():
+                    print(result.letter.id, result.error or "redriven")
 
         Letters passed explicitly are recorded as redriven only if `mark` is true. A letter that cannot be sent yields
         its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since

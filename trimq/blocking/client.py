@@ -150,14 +150,26 @@ class Client:
         timeout: float | None = None,
         **options: Unpack[SendingOptions],
     ) -> AbstractContextManager[Producer]:
-        """A separate producer; options as `trimq.Client.producer`. `check` is called in a worker thread."""
+        """Open a `Producer`, with the options of `trimq.Client.producer`. `check` is called in a worker thread.
+
+        For example:
+
+            with mq.producer(compress_over=1024) as producer:
+                producer.send(trimq.Message.of("orders", {"id": 42, "amount": 30}))
+        """
         in_thread = None if check is None else _in_threads(check, CHECKS_AT_ONCE, self._portal)
         opening = self._inner.producer(group, check=in_thread, **options)
         block = self._portal.open(opening, Producer, timeout, "producer")
         return block if check is None else Block(expecting_handlers(block), "producer", "...")
 
     def outbox(self, path: str | Path, *, timeout: float | None = None) -> AbstractContextManager[Relay]:
-        """Send the messages in a database's outbox (`trimq.outbox`) while the block runs."""
+        """Send the messages in a database's outbox (`trimq.outbox`) while the block runs.
+
+        For example:
+
+            with mq.outbox("shop.db") as relay:
+                relay.drain()
+        """
         return self._portal.open(open_relay(self._inner, path), Relay, timeout, "outbox")
 
     # Generated
@@ -167,6 +179,9 @@ class Client:
         self, topic: str, body: object, /, *, timeout: float | None = None, **fields: Unpack[MessageFields]
     ) -> Receipt:
         """Send one message, and return its receipt once it is stored.
+
+            receipt = mq.send("orders", {"id": 42, "amount": 30}, tag="paid", keys=["42"])
+            mq.send("reminders", "order 42 is unpaid", delay=timedelta(days=3))
 
         Timeouts, retries and errors are the same as for `Producer.send`.
 
@@ -192,6 +207,8 @@ class Client:
     ) -> Schedule:
         """Create a cron schedule, on which the brokers send a message until `Admin.cancel_schedule` is called.
 
+            mq.repeat("reports", "sales", name="morning", cron="30 6 * * MON-FRI", zone="Europe/Berlin")
+
         A topic has one schedule for each `name`, so it is safe to call this at every startup. Calling it with other
         times or another message replaces the schedule. `body` and `fields` are the same as for `send`.
 
@@ -212,6 +229,9 @@ class Client:
         self, topic: str, body: object, /, *, timeout: float | None = None, **fields: Unpack[MessageFields]
     ) -> Reply:
         """Send a message as a request, and return the reply that its consumer sends with `Received.reply`.
+
+            reply = mq.request("quotes", {"item": "lamp"})
+            print(reply.json()["price"])
 
         Takes the same arguments as `send`. Waits until the caller's deadline, or for the client's default timeout if
         there is none.
@@ -242,8 +262,12 @@ class Client:
     ) -> AbstractContextManager[PushConsumer]:
         """Join a consumer group as a `PushConsumer`. Each queue is read by one member of the group.
 
-        Use it as `with mq.subscribe(topic, group=...) as consumer:`. A new consumer group skips existing
-        messages, unless you pass `start=Start.FIRST`.
+            with mq.subscribe("orders", group="billing", start=trimq.Start.FIRST) as orders:
+                for message in orders:
+                    with message:  # acknowledges it, or has it retried after an exception
+                        print(message.json())
+
+        A new consumer group skips existing messages, unless you pass `start=Start.FIRST`.
 
         Options as `trimq.Client.subscribe`.
         """
@@ -285,7 +309,12 @@ class Client:
     ) -> AbstractContextManager[PopConsumer]:
         """Join a consumer group as a `PopConsumer`. Any member can take messages from any queue.
 
-        Use it as `with mq.pop(topic, group=...) as consumer:`. Requires trimq or RocketMQ 5 brokers.
+            with mq.pop("orders", group="shipping", start=trimq.Start.FIRST) as orders:
+                for message in orders:
+                    with message:  # acknowledges it, or has it retried after an exception
+                        print(message.json())
+
+        Requires trimq or RocketMQ 5 brokers.
 
         Options as `trimq.Client.pop`.
         """
@@ -321,8 +350,14 @@ class Client:
     ) -> AbstractContextManager[LiteConsumer]:
         """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
 
-        Use it as `with mq.lite(topic, group=...) as consumer:`. The lite topics can be changed while the consumer
-        runs. Requires trimq brokers.
+            mq.admin.create_topic("chats", lite=True)
+            mq.send("chats", "where is my lamp?", lite_topic="customer-7")
+            with mq.lite("chats", group="support", lite_topics=["customer-7"]) as chats:
+                for message in chats:
+                    with message:
+                        print(message.lite_topic, message.text)
+
+        The lite topics can be changed while the consumer runs. Requires trimq brokers.
 
         Options as `trimq.Client.lite`.
         """
@@ -344,7 +379,11 @@ class Client:
     def pull(self, group: str | None = None, *, timeout: float | None = None) -> AbstractContextManager[PullConsumer]:
         """Open a `PullConsumer`, which reads the queues and offsets that you choose.
 
-        Use it as `with mq.pull() as consumer:`.
+        For example:
+
+            with mq.pull() as reader:
+                for message in reader.iterate("orders"):
+                    print(message.offset, message.json())
 
         Options as `trimq.Client.pull`.
         """
@@ -353,8 +392,12 @@ class Client:
     def table(self, topic: str, *, timeout: float | None = None) -> AbstractContextManager[Table]:
         """Open a compacted topic as a `Table`, which holds the latest value of each key.
 
-        Use it as `with mq.table(topic) as table:`. Entering the block reads the topic to its end. The table is
-        then kept up to date in the background.
+            mq.admin.create_topic("prices", compacted=True)
+            with mq.table("prices") as prices:
+                prices.put("lamp", "30")
+                print(prices["lamp"])
+
+        Entering the block reads the topic to its end. The table is then kept up to date in the background.
         """
         return self._portal.open(self._inner.table(topic), Table, timeout, "table")
 
@@ -372,6 +415,8 @@ class Producer:
 
     def send(self, message: Message, /, *, queue: Queue | None = None, timeout: float | None = None) -> Receipt:
         """Send one message, and return its receipt once it is stored.
+
+            receipt = producer.send(trimq.Message.of("orders", {"id": 42, "amount": 30}, tag="paid"))
 
         Failovers, lost connections and transient errors are retried until the caller's deadline (a cancel scope, or
         `timeout` in the blocking API), or for the client's default timeout if there is none. If the call is cancelled,
@@ -395,6 +440,8 @@ class Producer:
     ) -> Sequence[Receipt]:
         """Store several messages atomically, at consecutive offsets of one queue, and return their receipts.
 
+            producer.send_batch([trimq.Message.of("orders", item) for item in ("a lamp", "a bulb")])
+
         All messages must have the same topic, order key and lite topic, and none may have a delay or priority. Raises
         the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
@@ -402,6 +449,8 @@ class Producer:
 
     def send_atomic(self, messages: Sequence[Message], /, *, timeout: float | None = None) -> Sequence[Receipt]:
         """Store messages of several topics atomically, and return their receipts.
+
+            producer.send_atomic([trimq.Message.of("orders", "a lamp"), trimq.Message.of("bills", "30 euros")])
 
         The messages become one entry in the log of one replica group, so consumers see all of them or none. Every topic
         must have queues in that replica group. No message may have a delay or priority. Requires trimq brokers.
@@ -427,6 +476,10 @@ class Producer:
     def stream(self, *, timeout: float | None = None) -> AbstractContextManager[SendStream]:
         """Open a `SendStream`, for high throughput from one task.
 
+            with producer.stream() as stream:
+                for number in range(100):
+                    stream.send(trimq.Message.of("orders", {"id": number, "amount": 30}))
+
         The stream's `send` returns as soon as the message is queued. Leaving the block waits for all acknowledgements,
         and raises an `ExceptionGroup` of the errors if any send failed. An exception or cancellation that leaves the
         block abandons the messages that are still queued.
@@ -435,6 +488,9 @@ class Producer:
 
     def recall(self, receipt: Receipt, /, *, timeout: float | None = None) -> bool:
         """Cancel a message that was sent with `delay` or `at`.
+
+            receipt = producer.send(trimq.Message.of("reminders", "order 42 is unpaid", delay=timedelta(days=3)))
+            producer.recall(receipt)
 
         Returns:
             True if the message will not be delivered, or False if it is no longer pending.
@@ -447,6 +503,10 @@ class Producer:
 
     def transaction(self, message: Message, /, *, queue: Queue | None = None) -> Transaction:
         """Return a `Transaction`, a block whose message becomes visible only if it exits without an exception.
+
+            with mq.producer("checkout", check=check) as producer:
+                with producer.transaction(trimq.Message.of("orders", "a lamp")) as tx:
+                    saved.add(tx.id)  # your own work, which `check` can look up
 
         The producer must have a dedicated group and a `check` callback: `mq.producer(group, check=...)`.
         """
@@ -565,6 +625,8 @@ class Received:
     def ack(self, *, timeout: float | None = None) -> bool:
         """Acknowledge the message, which marks it as processed. Acknowledging twice is harmless.
 
+            was_in_time = message.ack()
+
         Returns:
             For a pop consumer, True once the acknowledgement is durable, and False if it came too late, so that the
             message will be redelivered. The result is also False if the topic or consumer group was deleted.
@@ -579,6 +641,8 @@ class Received:
     def extend(self, by: timedelta, *, timeout: float | None = None) -> None:
         """Keep a popped message invisible to other consumers until `by` from now.
 
+            message.extend(timedelta(minutes=10))
+
         This does nothing for a push consumer, which holds its messages for as long as it owns their queue.
 
         Raises:
@@ -590,6 +654,8 @@ class Received:
     def retry(self, after: timedelta | None = None, *, timeout: float | None = None) -> None:
         """Count this attempt as failed, and have the message redelivered later. See `Retry` for `after`.
 
+            message.retry(after=timedelta(minutes=5))
+
         Only the first outcome of a delivery counts. If the call is cancelled, the message is still redelivered.
 
         Raises:
@@ -600,6 +666,8 @@ class Received:
     def release(self, after: timedelta = timedelta(0), *, timeout: float | None = None) -> None:
         """Return the message unprocessed. It is redelivered after the delay `after`, without using an attempt.
 
+            message.release(after=timedelta(seconds=30))
+
         A popped message may then go to any member of the group. A push consumer's message goes to the same consumer.
 
         Raises:
@@ -609,6 +677,8 @@ class Received:
 
     def dead_letter(self, reason: str = "", *, timeout: float | None = None) -> None:
         """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`.
+
+            message.dead_letter("no such customer")
 
         This also works after `ack`, for a message that must not run twice.
         """
@@ -629,6 +699,9 @@ class Received:
     ) -> None:
         """Reply to a request from `Client.request`, and wait until the requesting client has received the reply.
 
+            with request:
+                request.reply({"price": 30})
+
         `body` is encoded as in `Client.send`. The reply is retried until the caller's deadline.
 
         Raises:
@@ -647,6 +720,7 @@ class Received:
 
     @property
     def tag(self) -> str | None:
+        """A label that consumers can filter by; see `Tag`."""
         return self._inner.tag
 
     @property
@@ -656,6 +730,7 @@ class Received:
 
     @property
     def order_key(self) -> str | None:
+        """Messages with the same order key go to the same queue, and so stay in order."""
         return self._inner.order_key
 
     @property
@@ -701,6 +776,7 @@ class Received:
 
     @property
     def id(self) -> str:
+        """The message's unique id, which is generated by default."""
         return self._inner.id
 
     @property
@@ -737,6 +813,9 @@ class Received:
     def json(self, type: Any = Any, /) -> Any:
         """Decode the body as JSON, and validate it against `type` if one is given.
 
+            order = message.json(Order)
+            amount = message.json()["amount"]
+
         `type` can be a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
 
         Raises:
@@ -762,7 +841,14 @@ class Relay:
         return self._inner.duplicates
 
     def notify(self) -> None:
-        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll."""
+        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll.
+
+        For example:
+
+            with db:
+                outbox.put(db, trimq.Message.of("orders", {"id": 42, "amount": 30}))
+            relay.notify()
+        """
         self._portal.act(self._inner.notify)
 
     def drain(self, *, timeout: float | None = None) -> None:
@@ -788,17 +874,35 @@ class PushConsumer:
         return message
 
     def poll(self, timeout: float | None) -> Received | None:
-        """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped."""
+        """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped.
+
+        For example:
+
+            if message := consumer.poll(timeout=10):
+                with message:
+                    print(message.json())
+        """
         return _next_message(self._inner, self._portal, timeout)
 
     def get(self, *, timeout: float | None = None) -> Received:
-        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops."""
+        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops.
+
+        For example:
+
+            with consumer.get(timeout=10) as message:
+                print(message.json())
+        """
         return _required(self.poll(timeout=timeout))
 
     def run(
         self, handler: Callable[[Received], object], *, concurrency: int = 20, timeout: float | None = None
     ) -> None:
-        """Call `handler` in up to `concurrency` threads, until the consumer stops or `timeout` seconds have passed."""
+        """Call `handler` in up to `concurrency` threads, until the consumer stops or `timeout` seconds have passed.
+
+        For example:
+
+            consumer.run(lambda message: print(message.json()), concurrency=4)
+        """
         _run_in_threads(partial(self._inner.run, concurrency=concurrency), handler, concurrency, self._portal, timeout)
 
     # Generated
@@ -809,6 +913,8 @@ class PushConsumer:
 
     def subscribe(self, topic: str, filter: Filter = EVERYTHING, *, timeout: float | None = None) -> None:
         """Subscribe to another topic. Messages that are sent to it after this returns will be delivered.
+
+            consumer.subscribe("refunds", trimq.Tag("approved"))
 
         The consumer's `start` option determines whether existing messages are delivered too. All members of the group
         must subscribe to the same topics.
@@ -828,6 +934,9 @@ class PushConsumer:
 
     def pause(self, *queues: Queue) -> None:
         """Stop fetching from the given queues, or by default from all, including those that are assigned later.
+
+            consumer.pause()  # while the database is down
+            consumer.resume()
 
         Messages that were already prefetched are still delivered.
         """
@@ -876,13 +985,26 @@ class PopConsumer:
             yield message
 
     def poll(self, *, timeout: float | None = 15.0) -> Received | None:
-        """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped."""
+        """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped.
+
+        For example:
+
+            if message := consumer.poll(timeout=10):
+                with message:
+                    print(message.json())
+        """
         if timeout is not None and self._inner._has_missed:
             timeout = self._portal.act(partial(self._inner._poll_wait, timeout))
         return _next_message(self._inner, self._portal, timeout)
 
     def get(self, *, timeout: float | None = None) -> Received:
-        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops."""
+        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops.
+
+        For example:
+
+            with consumer.get(timeout=10) as message:
+                print(message.json())
+        """
         return _required(self.poll(timeout=timeout))
 
     def run(
@@ -895,6 +1017,8 @@ class PopConsumer:
     ) -> None:
         """Call `handler` in up to `concurrency` threads, until the consumer stops or `timeout` seconds have passed.
 
+            consumer.run(lambda message: print(message.json()), concurrency=4)
+
         `extend`: keep a message invisible for as long as its handler runs.
         """
         run = partial(self._inner.run, concurrency=concurrency, extend=extend)
@@ -902,7 +1026,15 @@ class PopConsumer:
 
     @contextmanager
     def keeping_invisible(self) -> Iterator[None]:
-        """While this block runs, messages in their `with` blocks stay invisible to others, however long that takes."""
+        """While this block runs, messages in their `with` blocks stay invisible to others, however long that takes.
+
+        For example:
+
+            with consumer.keeping_invisible():
+                for message in consumer:
+                    with message:
+                        print(message.json())
+        """
         extending = self._portal.start(self._inner.keep_invisible)
         try:
             yield
@@ -917,6 +1049,10 @@ class PopConsumer:
 
     def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S, timeout: float | None = None) -> list[Received]:
         """Return up to `max` messages, or an empty list if none arrives in `wait` seconds or the consumer stops.
+
+            for message in consumer.receive(max=10):
+                with message:
+                    print(message.text)
 
         One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
         per queue at a time.
@@ -948,6 +1084,8 @@ class LiteConsumer(PopConsumer):
 
     def subscribe(self, *lite_topics: str, start: Position | None = None, timeout: float | None = None) -> None:
         """Subscribe to more lite topics, which need not have any messages yet. `"*"` subscribes to all.
+
+            chats.subscribe("customer-7", "customer-8", start=trimq.Start.LAST)
 
         By default the consumer group continues at its current position, or at the first message of a new lite topic.
         `start` moves it to `Start.FIRST`, `Start.LAST`, a time, or the `offset` of a message.
@@ -1007,6 +1145,10 @@ class PullConsumer:
         timeout: float | None = None,
     ) -> Batch:
         """Read a batch of messages from one queue.
+
+            queues = reader.queues("orders")
+            batch = reader.read(queues[0], trimq.Start.FIRST, max=10, wait=0)
+            print(len(batch.messages), "messages; continue at", batch.next_offset)
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
         broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
@@ -1073,6 +1215,9 @@ class PullConsumer:
     ) -> Iterator[AsyncReceived]:
         """Iterate over the messages of a topic.
 
+            for message in reader.iterate("orders", start=datetime.now(UTC) - timedelta(hours=1)):
+                print(message.stored_at, message.json())
+
         Messages of one replica group come in the order in which it stored them, and replica groups are merged by store
         time.
 
@@ -1099,6 +1244,9 @@ class PullConsumer:
     ) -> None:
         """Set the queues that `poll` reads, replacing the previous assignment.
 
+            queues = reader.queues("orders")
+            reader.assign({queues[0]: trimq.Start.FIRST})
+
         `queues` can map each queue to its start position. Without a position, a queue that is already assigned
         continues where it is, and a new one starts at the group's committed offset, or else at its first message.
         """
@@ -1118,7 +1266,16 @@ class PullConsumer:
         return self._inner.assignment
 
     def poll(self, *, max: int = 32, wait: float = 15.0, timeout: float | None = None) -> list[AsyncReceived]:
-        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds."""
+        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds.
+
+        For example:
+
+            with mq.pull("audit") as reader:
+                reader.assign(reader.queues("orders"))
+                for message in reader.poll():
+                    print(message.json())
+                reader.commit()
+        """
         return self._portal.call(partial(self._inner.poll, max=max, wait=wait), timeout)
 
     def follow(
@@ -1181,6 +1338,8 @@ class Table(Mapping[str, bytes]):
     def put(self, key: str, value: bytes | str, *, timeout: float | None = None) -> Receipt:
         """Store a value, and wait until it is visible in this table. Text is encoded as UTF-8.
 
+            prices.put("lamp", "30")
+
         Raises `BadRequest` for an empty value, and otherwise the same errors as `Producer.send` and `sync`.
         """
         return self._portal.call(partial(self._inner.put, key, value), timeout)
@@ -1192,6 +1351,10 @@ class Table(Mapping[str, bytes]):
     def sync(self, *, timeout: float | None = None) -> None:
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
+            mq.send("prices", "35", keys=["lamp"])
+            prices.sync()
+            assert prices["lamp"] == b"35"
+
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
         `NoRoute` while a replica group that the table has not read yet is down or not readable.
         """
@@ -1199,6 +1362,12 @@ class Table(Mapping[str, bytes]):
 
     def changes(self, *, timeout: float | None = None) -> Iterator[tuple[str, bytes | None]]:
         """Iterate over future changes, as `(key, value)` pairs. The value is None for a deleted key.
+
+            changes = prices.changes()
+            prices.put("lamp", "35")
+            for item, price in changes:
+                print(item, price)
+                break
 
         A slow loop skips intermediate values, and gets only the current value of each changed key.
         """

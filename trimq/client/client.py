@@ -75,6 +75,9 @@ SIMULATED_HOST: ContextVar[SimulatedHost | None] = ContextVar("SIMULATED_HOST", 
 class Client:
     """A client of one cluster. Use `trimq.connect` to open one.
 
+        async with trimq.connect() as mq:
+            receipt = await mq.send("orders", {"id": 42, "amount": 30})
+
     All producers and consumers that are opened from a client share its connections. Any task of its event loop may use
     it.
     """
@@ -95,6 +98,9 @@ class Client:
     async def send(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Receipt:
         """Send one message, and return its receipt once it is stored.
 
+            receipt = await mq.send("orders", {"id": 42, "amount": 30}, tag="paid", keys=["42"])
+            await mq.send("reminders", "order 42 is unpaid", delay=timedelta(days=3))
+
         Timeouts, retries and errors are the same as for `Producer.send`.
 
         Args:
@@ -111,6 +117,8 @@ class Client:
         self, topic: str, body: object, /, *, name: str, cron: str, zone: str = "UTC", **fields: Unpack[MessageFields]
     ) -> Schedule:
         """Create a cron schedule, on which the brokers send a message until `Admin.cancel_schedule` is called.
+
+            await mq.repeat("reports", "sales", name="morning", cron="30 6 * * MON-FRI", zone="Europe/Berlin")
 
         A topic has one schedule for each `name`, so it is safe to call this at every startup. Calling it with other
         times or another message replaces the schedule. `body` and `fields` are the same as for `send`.
@@ -130,6 +138,9 @@ class Client:
     async def request(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Reply:
         """Send a message as a request, and return the reply that its consumer sends with `Received.reply`.
 
+            reply = await mq.request("quotes", {"item": "lamp"})
+            print(reply.json()["price"])
+
         Takes the same arguments as `send`. Waits until the caller's deadline, or for the client's default timeout if
         there is none.
 
@@ -144,7 +155,10 @@ class Client:
     def producer(self, options: ProducerOptions) -> AbstractAsyncContextManager[Producer]:
         """Open a `Producer`, for batches, streams, transactions or non-default send options.
 
-        Use it as `async with mq.producer() as producer:`.
+        For example:
+
+            async with mq.producer(compress_over=1024) as producer:
+                await producer.send(trimq.Message.of("orders", {"id": 42, "amount": 30}))
         """
         return AsyncBlock(open_producer(self.instance, options), "mq.producer", "producer")
 
@@ -152,8 +166,12 @@ class Client:
     def subscribe(self, options: PushOptions) -> AbstractAsyncContextManager[PushConsumer]:
         """Join a consumer group as a `PushConsumer`. Each queue is read by one member of the group.
 
-        Use it as `async with mq.subscribe(topic, group=...) as consumer:`. A new consumer group skips existing
-        messages, unless you pass `start=Start.FIRST`.
+            async with mq.subscribe("orders", group="billing", start=trimq.Start.FIRST) as orders:
+                async for message in orders:
+                    async with message:  # acknowledges it, or has it retried after an exception
+                        print(message.json())
+
+        A new consumer group skips existing messages, unless you pass `start=Start.FIRST`.
         """
         return AsyncBlock(open_push_consumer(self.instance, options), "mq.subscribe", "consumer")
 
@@ -161,7 +179,12 @@ class Client:
     def pop(self, options: PopOptions) -> AbstractAsyncContextManager[PopConsumer]:
         """Join a consumer group as a `PopConsumer`. Any member can take messages from any queue.
 
-        Use it as `async with mq.pop(topic, group=...) as consumer:`. Requires trimq or RocketMQ 5 brokers.
+            async with mq.pop("orders", group="shipping", start=trimq.Start.FIRST) as orders:
+                async for message in orders:
+                    async with message:  # acknowledges it, or has it retried after an exception
+                        print(message.json())
+
+        Requires trimq or RocketMQ 5 brokers.
         """
         return AsyncBlock(open_pop_consumer(self.instance, options, PopConsumer), "mq.pop", "consumer")
 
@@ -169,8 +192,14 @@ class Client:
     def lite(self, options: LiteOptions) -> AbstractAsyncContextManager[LiteConsumer]:
         """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
 
-        Use it as `async with mq.lite(topic, group=...) as consumer:`. The lite topics can be changed while the consumer
-        runs. Requires trimq brokers.
+            await mq.admin.create_topic("chats", lite=True)
+            await mq.send("chats", "where is my lamp?", lite_topic="customer-7")
+            async with mq.lite("chats", group="support", lite_topics=["customer-7"]) as chats:
+                async for message in chats:
+                    async with message:
+                        print(message.lite_topic, message.text)
+
+        The lite topics can be changed while the consumer runs. Requires trimq brokers.
         """
         return AsyncBlock(open_lite_consumer(self.instance, options), "mq.lite", "consumer")
 
@@ -178,15 +207,23 @@ class Client:
     def pull(self, options: PullOptions) -> AbstractAsyncContextManager[PullConsumer]:
         """Open a `PullConsumer`, which reads the queues and offsets that you choose.
 
-        Use it as `async with mq.pull() as consumer:`.
+        For example:
+
+            async with mq.pull() as reader:
+                async for message in reader.iterate("orders"):
+                    print(message.offset, message.json())
         """
         return AsyncBlock(open_pull_consumer(self.instance, options), "mq.pull", "consumer")
 
     def table(self, topic: str) -> AbstractAsyncContextManager[Table]:
         """Open a compacted topic as a `Table`, which holds the latest value of each key.
 
-        Use it as `async with mq.table(topic) as table:`. Entering the block reads the topic to its end. The table is
-        then kept up to date in the background.
+            await mq.admin.create_topic("prices", compacted=True)
+            async with mq.table("prices") as prices:
+                await prices.put("lamp", "30")
+                print(prices["lamp"])
+
+        Entering the block reads the topic to its end. The table is then kept up to date in the background.
         """
         return AsyncBlock(open_table(self.instance, self._sender, topic), "mq.table", "table")
 

@@ -50,9 +50,10 @@ class JobFailure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
-    """What has become of a message in one consumer group.
+    """What has become of a job, or of any message in one consumer group.
 
-    Example:
+    For example:
+
         status = await job.status()
         if status.state == "retrying":
             print(f"attempt {status.attempt} failed with {status.error}, next at {status.due}")

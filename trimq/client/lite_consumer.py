@@ -84,11 +84,11 @@ class _LitePopApi(PopApi):
 class LiteConsumer(PopConsumer):
     """A pop consumer of lite topics, which are channels within one parent topic. Use `Client.lite` to open one.
 
-        async with mq.lite("replies", group="web") as replies:
-            await replies.subscribe("session-7")
-            async for message in replies:
+        async with mq.lite("chats", group="support") as chats:
+            await chats.subscribe("customer-7")
+            async for message in chats:
                 async with message:
-                    ...
+                    print(message.lite_topic, message.text)
 
     The messages of each lite topic are delivered one at a time, in order. A failed message is retried before the next.
     """
@@ -118,6 +118,8 @@ class LiteConsumer(PopConsumer):
 
     async def subscribe(self, *lite_topics: str, start: Position | None = None) -> None:
         """Subscribe to more lite topics, which need not have any messages yet. `"*"` subscribes to all.
+
+            await chats.subscribe("customer-7", "customer-8", start=trimq.Start.LAST)
 
         By default the consumer group continues at its current position, or at the first message of a new lite topic.
         `start` moves it to `Start.FIRST`, `Start.LAST`, a time, or the `offset` of a message.

@@ -122,6 +122,10 @@ class ProducerOptions:
 class Limits:
     """Flow control limits for a push consumer.
 
+        limits = trimq.Limits(messages=32, per_second=100)
+        async with mq.subscribe("orders", group="billing", limits=limits) as orders:
+            await orders.run(handle)
+
     The consumer stops fetching when it reaches `messages`, `bytes` or `span`, and resumes when there is capacity again.
     Memory use is therefore bounded, and a slow handler only slows down fetching.
     """

@@ -68,10 +68,10 @@ MOVE_WAIT_S = 5.0
 class PopConsumer:
     """A consumer group member that leases individual messages from any queue. Use `Client.pop` to open one.
 
-        async with mq.pop("jobs", group="workers", invisible=60) as jobs:
-            async for job in jobs:
-                async with job:  # leaving the block acknowledges the message durably
-                    ...
+        async with mq.pop("orders", group="shipping", invisible=60) as orders:
+            async for message in orders:
+                async with message:  # leaving the block acknowledges the message durably
+                    print(message.json())
 
     Any number of pop consumers can share a queue, and a slow one does not block the others. A popped message is
     invisible to other consumers for `invisible` seconds. If it is not acknowledged by then, it is redelivered to any
@@ -156,6 +156,10 @@ class PopConsumer:
     async def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S) -> list[Received]:
         """Return up to `max` messages, or an empty list if none arrives in `wait` seconds or the consumer stops.
 
+            for message in await consumer.receive(max=10):
+                async with message:
+                    print(message.text)
+
         One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
         per queue at a time.
 
@@ -185,6 +189,11 @@ class PopConsumer:
     ) -> None:
         """Call `handler` for each message, up to `concurrency` at a time, until the consumer stops.
 
+            async def handle(message):
+                print(message.text)
+
+            await consumer.run(handle, concurrency=50)
+
         A message is acknowledged when its handler returns. Exceptions have the same effect as in the message's block
         (see `Received`). A plain function runs in a worker thread. If `extend` is true, a message stays invisible for
         as long as its handler runs.
@@ -213,6 +222,13 @@ class PopConsumer:
         """Keep extending the invisible time of messages whose blocks are running, until cancelled.
 
         `run` does this automatically. If you iterate over the consumer yourself, run this as a background task.
+
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(consumer.keep_invisible)
+                async for message in consumer:
+                    async with message:
+                        print(message.text)
+                tasks.cancel_scope.cancel()
         """
         await self._leases.keep_invisible()
 

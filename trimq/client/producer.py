@@ -56,7 +56,14 @@ __all__ = ["InFlight", "Producer", "ProducerStatistics", "SendStream", "open_pro
 
 
 class SendStream:
-    """A stream of sends that does not wait for each receipt. Use `Producer.stream` to open one."""
+    """A stream of sends that does not wait for each receipt. Use `Producer.stream` to open one.
+
+    For example:
+
+        async with producer.stream() as stream:
+            await stream.send(trimq.Message(topic="orders", body=b"a lamp"))
+        print(stream.stored)
+    """
 
     def __init__(
         self,
@@ -183,6 +190,9 @@ class ProducerStatistics:
 class Producer:
     """A sender of messages. Use `Client.producer` to open one.
 
+        async with mq.producer() as producer:
+            await producer.send(trimq.Message(topic="orders", body=b"a lamp"))
+
     Any number of tasks may use a producer concurrently, and concurrent sends are batched automatically.
     """
 
@@ -202,6 +212,8 @@ class Producer:
 
     async def send(self, message: Message, /, *, queue: Queue | None = None) -> Receipt:
         """Send one message, and return its receipt once it is stored.
+
+            receipt = await producer.send(trimq.Message.of("orders", {"id": 42, "amount": 30}, tag="paid"))
 
         Failovers, lost connections and transient errors are retried until the caller's deadline (a cancel scope, or
         `timeout` in the blocking API), or for the client's default timeout if there is none. If the call is cancelled,
@@ -263,6 +275,8 @@ class Producer:
     async def send_batch(self, messages: Sequence[Message], /, *, queue: Queue | None = None) -> Sequence[Receipt]:
         """Store several messages atomically, at consecutive offsets of one queue, and return their receipts.
 
+            await producer.send_batch([trimq.Message.of("orders", item) for item in ("a lamp", "a bulb")])
+
         All messages must have the same topic, order key and lite topic, and none may have a delay or priority. Raises
         the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
@@ -307,6 +321,8 @@ class Producer:
 
     async def send_atomic(self, messages: Sequence[Message], /) -> Sequence[Receipt]:
         """Store messages of several topics atomically, and return their receipts.
+
+            await producer.send_atomic([trimq.Message.of("orders", "a lamp"), trimq.Message.of("bills", "30 euros")])
 
         The messages become one entry in the log of one replica group, so consumers see all of them or none. Every topic
         must have queues in that replica group. No message may have a delay or priority. Requires trimq brokers.
@@ -380,6 +396,10 @@ class Producer:
     async def stream(self) -> AsyncIterator[SendStream]:
         """Open a `SendStream`, for high throughput from one task.
 
+            async with producer.stream() as stream:
+                for number in range(100):
+                    await stream.send(trimq.Message.of("orders", {"id": number, "amount": 30}))
+
         The stream's `send` returns as soon as the message is queued. Leaving the block waits for all acknowledgements,
         and raises an `ExceptionGroup` of the errors if any send failed. An exception or cancellation that leaves the
         block abandons the messages that are still queued.
@@ -393,6 +413,9 @@ class Producer:
 
     async def recall(self, receipt: Receipt, /) -> bool:
         """Cancel a message that was sent with `delay` or `at`.
+
+            receipt = await producer.send(trimq.Message.of("reminders", "order 42 is unpaid", delay=timedelta(days=3)))
+            await producer.recall(receipt)
 
         Returns:
             True if the message will not be delivered, or False if it is no longer pending.
@@ -411,6 +434,10 @@ class Producer:
 
     def transaction(self, message: Message, /, *, queue: Queue | None = None) -> Transaction:
         """Return a `Transaction`, a block whose message becomes visible only if it exits without an exception.
+
+            async with mq.producer("checkout", check=check) as producer:
+                async with producer.transaction(trimq.Message.of("orders", "a lamp")) as tx:
+                    saved.add(tx.id)  # your own work, which `check` can look up
 
         The producer must have a dedicated group and a `check` callback: `mq.producer(group, check=...)`.
         """

@@ -52,6 +52,10 @@ FOLLOW_RETRY_S = 1.0
 class PullConsumer:
     """A consumer that reads the queues and offsets that the application chooses. Use `Client.pull` to open one.
 
+        async with mq.pull() as reader:
+            async for message in reader.iterate("orders"):
+                print(message.json())
+
     There are three ways to read:
 
     - `read(queue, offset)` makes a single request.
@@ -109,6 +113,10 @@ class PullConsumer:
         replica: str | None = None,
     ) -> Batch:
         """Read a batch of messages from one queue.
+
+            queues = await reader.queues("orders")
+            batch = await reader.read(queues[0], trimq.Start.FIRST, max=10, wait=0)
+            print(len(batch.messages), "messages; continue at", batch.next_offset)
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
         broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
@@ -231,6 +239,9 @@ class PullConsumer:
     ) -> AsyncIterator[Received]:
         """Iterate over the messages of a topic.
 
+            async for message in reader.iterate("orders", start=datetime.now(UTC) - timedelta(hours=1)):
+                print(message.stored_at, message.json())
+
         Messages of one replica group come in the order in which it stored them, and replica groups are merged by store
         time.
 
@@ -254,6 +265,9 @@ class PullConsumer:
 
     async def assign(self, queues: Mapping[Queue, Position] | Iterable[Queue], *, filter: Filter = EVERYTHING) -> None:
         """Set the queues that `poll` reads, replacing the previous assignment.
+
+            queues = await reader.queues("orders")
+            await reader.assign({queues[0]: trimq.Start.FIRST})
 
         `queues` can map each queue to its start position. Without a position, a queue that is already assigned
         continues where it is, and a new one starts at the group's committed offset, or else at its first message.
@@ -312,7 +326,16 @@ class PullConsumer:
         return frozenset(self._readers)
 
     async def poll(self, *, max: int = 32, wait: float = 15.0) -> list[Received]:
-        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds."""
+        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds.
+
+        For example:
+
+            async with mq.pull("audit") as reader:
+                await reader.assign(await reader.queues("orders"))
+                for message in await reader.poll():
+                    print(message.json())
+                await reader.commit()
+        """
         if not self._readers:
             raise BadRequest("no queue is assigned", advice="call assign() first")
         await anyio.lowlevel.checkpoint()

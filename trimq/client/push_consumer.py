@@ -144,7 +144,7 @@ class PushConsumer:
         async with mq.subscribe("orders", group="billing") as orders:
             async for message in orders:
                 async with message:
-                    ...
+                    print(message.json())
 
     Iterate over it as above, or pass a handler to `run`. Messages are prefetched up to the consumer's `Limits`.
 
@@ -221,6 +221,11 @@ class PushConsumer:
     ) -> None:
         """Call `handler` for each message, up to `concurrency` at a time, until the consumer stops.
 
+            async def handle(message):
+                print(message.json())
+
+            await consumer.run(handle, concurrency=50)
+
         A message is acknowledged when its handler returns. Exceptions have the same effect as in the message's block
         (see `Received`). A plain function runs in a worker thread.
 
@@ -231,6 +236,8 @@ class PushConsumer:
 
     async def subscribe(self, topic: str, filter: Filter = EVERYTHING) -> None:
         """Subscribe to another topic. Messages that are sent to it after this returns will be delivered.
+
+            await consumer.subscribe("refunds", trimq.Tag("approved"))
 
         The consumer's `start` option determines whether existing messages are delivered too. All members of the group
         must subscribe to the same topics.
@@ -288,6 +295,9 @@ class PushConsumer:
 
     def pause(self, *queues: Queue) -> None:
         """Stop fetching from the given queues, or by default from all, including those that are assigned later.
+
+            consumer.pause()  # while the database is down
+            consumer.resume()
 
         Messages that were already prefetched are still delivered.
         """

@@ -48,6 +48,10 @@ _PAUSES = (Reason.NOT_READABLE, Reason.WRITE_ONLY, Reason.OVER_QUOTA)
 class Table(Mapping[str, bytes]):
     """An in-memory mapping from each key of a compacted topic to its latest value. Use `Client.table` to open one.
 
+        async with mq.table("prices") as prices:
+            await prices.put("lamp", "30")
+            print(prices["lamp"], prices.get("sofa"), len(prices))
+
     The table follows the topic in the background, so it can change whenever the application awaits. After its block
     exits, it keeps its last contents.
     """
@@ -88,6 +92,8 @@ class Table(Mapping[str, bytes]):
     async def put(self, key: str, value: bytes | str) -> Receipt:
         """Store a value, and wait until it is visible in this table. Text is encoded as UTF-8.
 
+            await prices.put("lamp", "30")
+
         Raises `BadRequest` for an empty value, and otherwise the same errors as `Producer.send` and `sync`.
         """
         if not isinstance(value, bytes | str):
@@ -103,6 +109,10 @@ class Table(Mapping[str, bytes]):
 
     async def sync(self) -> None:
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
+
+            await mq.send("prices", "35", keys=["lamp"])
+            await prices.sync()
+            assert prices["lamp"] == b"35"
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
         `NoRoute` while a replica group that the table has not read yet is down or not readable.
@@ -150,6 +160,12 @@ class Table(Mapping[str, bytes]):
 
     def changes(self) -> Changes:
         """Iterate over future changes, as `(key, value)` pairs. The value is None for a deleted key.
+
+            changes = prices.changes()
+            await prices.put("lamp", "35")
+            async for item, price in changes:
+                print(item, price)
+                break
 
         A slow loop skips intermediate values, and gets only the current value of each changed key.
         """

@@ -51,6 +51,9 @@ LEARN_AGAIN_S = 1.0
 class Outcome(IntEnum):
     """The outcome of a transaction's local work, as returned by a `check` callback.
 
+        async def check(message: trimq.Received) -> trimq.Outcome:
+            return trimq.Outcome.COMMIT if message.id in saved else trimq.Outcome.UNKNOWN
+
     `UNKNOWN` makes the broker check again later. The values are RocketMQ's transaction flags.
     """
 
@@ -60,6 +63,7 @@ class Outcome(IntEnum):
 
 
 Checker: TypeAlias = Callable[[Received], Awaitable[Outcome] | Outcome]
+"""The `check` of a producer, which gets the message of an open transaction."""
 
 
 class _RolledBack(NotStored, SendUnknown):
@@ -70,11 +74,13 @@ class Transaction:
     """A transactional message. Create one with `Producer.transaction`, and use it as a context manager.
 
         async def check(message: trimq.Received) -> trimq.Outcome:
-            return trimq.Outcome.COMMIT if await booked(message.id) else trimq.Outcome.ROLLBACK
+            may_be_running = datetime.now(UTC) - message.stored_at < timedelta(minutes=2)
+            otherwise = trimq.Outcome.UNKNOWN if may_be_running else trimq.Outcome.ROLLBACK
+            return trimq.Outcome.COMMIT if message.id in saved else otherwise
 
-        async with mq.producer("bookings", check=check) as producer:
-            async with producer.transaction(trimq.Message(topic="bookings", body=b"...")) as tx:
-                await book(tx.id)
+        async with mq.producer("checkout", check=check) as producer:
+            async with producer.transaction(trimq.Message.of("orders", "a lamp")) as tx:
+                saved.add(tx.id)  # in a real shop, a write to its database
 
     Entering the block stores a *half message*, which consumers cannot see. Leaving the block normally commits it, and
     an exception rolls it back.

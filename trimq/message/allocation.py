@@ -66,7 +66,13 @@ class AllocationStrategy(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Averagely:
-    """Assigns each member a contiguous range of queues. Any remainder goes to the first members, one each."""
+    """Assigns each member a contiguous range of queues. Any remainder goes to the first members, one each.
+
+    This is the default.
+
+        async with mq.subscribe("orders", group="billing", allocation=trimq.Averagely()) as orders:
+            await orders.run(handle)
+    """
 
     @property
     def name(self) -> str:
@@ -90,7 +96,13 @@ class Averagely:
 
 @dataclass(frozen=True, slots=True)
 class AveragelyByCircle:
-    """Assigns the queues to the members in round-robin order."""
+    """Assigns the queues to the members in round-robin order.
+
+    For example:
+
+        async with mq.subscribe("orders", group="billing", allocation=trimq.AveragelyByCircle()) as orders:
+            await orders.run(handle)
+    """
 
     @property
     def name(self) -> str:
@@ -105,6 +117,10 @@ class ByConfig:
     """Assigns a fixed list of queues, regardless of the other members.
 
     The application must ensure that each queue has exactly one reader.
+
+        mine = trimq.ByConfig([("orders", "broker-a", 0), ("orders", "broker-a", 1)])
+        async with mq.subscribe("orders", group="billing", allocation=mine) as orders:
+            await orders.run(handle)
     """
 
     queues: Sequence[QueueLike | tuple[str, str, int]]
@@ -129,6 +145,9 @@ class ByMachineRoom:
     """Divides the queues of the given machine rooms (data centres) among all members.
 
     A queue is in a room if its replica group is named `room@name`. Other queues are not assigned.
+
+        async with mq.subscribe("orders", group="billing", allocation=trimq.ByMachineRoom(["lisbon"])) as orders:
+            print(orders.assignment)  # of replica groups such as lisbon@broker-a
     """
 
     rooms: Collection[str]
@@ -153,6 +172,13 @@ class MachineRoomNearby:
 
     The queues of a room without members are divided among all members. `room_of_queue` and `room_of_member` must return
     a non-empty room name, or `allocate` raises `BadRequest`.
+
+        nearby = trimq.MachineRoomNearby(
+            room_of_queue=lambda queue: queue.group.partition("-")[0],  # replica group lisbon-a
+            room_of_member=lambda client_id: client_id.partition("-")[0],  # client lisbon-web-1
+        )
+        async with mq.subscribe("orders", group="billing", allocation=nearby) as orders:
+            await orders.run(handle)
     """
 
     room_of_queue: Callable[[QueueLike], str]
@@ -195,6 +221,9 @@ class ConsistentHash:
     """Assigns queues by consistent hashing, so that few queues move when a member joins or leaves.
 
     Each member has `virtual_nodes` positions on the hash ring.
+
+        async with mq.subscribe("orders", group="billing", allocation=trimq.ConsistentHash()) as orders:
+            await orders.run(handle)
     """
 
     virtual_nodes: int = 10

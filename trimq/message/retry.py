@@ -56,7 +56,12 @@ def _check_delay(name: str, seconds: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Exponential:
-    """A delay that starts at `initial` seconds and is multiplied after each attempt, up to `max` seconds."""
+    """A delay that starts at `initial` seconds and is multiplied after each attempt, up to `max` seconds.
+
+    For example:
+
+        policy = trimq.RetryPolicy(delays=trimq.Exponential(initial=1, max=600))  # 1 s, 2 s, 4 s ... 10 min
+    """
 
     initial: float = 5.0
     max: float = 7200.0
@@ -75,6 +80,8 @@ class Exponential:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
     """The retry policy of a consumer group.
+
+        await mq.admin.set_retry_policy("billing", trimq.RetryPolicy(max_attempts=5, delays=[1, 10, 60]))
 
     `max_attempts` is the number of deliveries before a message is dead-lettered, or None for no limit. `delays` gives
     the seconds or `timedelta`s to wait after the first, second, ... failed attempt (the last value repeats), or is an

@@ -1,4 +1,22 @@
-"""The relay, which sends an outbox's rows."""
+"""The relay, which sends an outbox's rows.
+
+**Deduplication.** Before a batch is first sent, its rows, queue and producer sequence are committed to the database. A
+restarted relay resends exactly that batch, and the broker deduplicates it (docs/internals/protocol.md, section 5).
+Two relays on one database are safe, because they resend each other's batches. RocketMQ's brokers ignore
+sequences, so with them a crash can store a batch twice.
+
+**Restores.** A restored backup or a promoted standby rewinds the database, including its sequences. Each batch
+therefore skips a number of sequences that is a hash of its message ids, so that a "duplicate" response can only refer
+to those ids. A broker that is ahead of the database reveals the restore. The relay then takes a new producer id, and
+has the broker look up the id of every pending row before storing it.
+
+**Logical queues.** Sequences are counted per replica group, or per queue on a topic with logical queues. Such a queue
+may have moved since a batch was stored, so the ids of the first batch for each mapping item are also looked up in the
+queue's earlier replica groups.
+
+**Locking.** The same statements serve SQLite and PostgreSQL. Relays exclude each other with SQLite's write lock, or
+with a PostgreSQL advisory lock, which does not block `put`. No lock is held while a batch is sent.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +122,14 @@ class _Outage:
 
 
 class Relay:
-    """A background sender of the rows in one outbox. Use `open_relay` to open one."""
+    """A background sender of the rows in one outbox. Use `open_relay` to open one.
+
+    For example:
+
+        async with outbox.open_relay(mq, "shop.db") as relay:
+            await relay.drain()
+            print(relay.sent, "messages sent")
+    """
 
     def __init__(self, client: Client, place: Sqlite | Postgres, observer: Observer | None = None) -> None:
         self._instance: Instance = client.instance
@@ -138,7 +163,14 @@ class Relay:
         self.duplicates = 0
 
     def notify(self) -> None:
-        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll."""
+        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll.
+
+        For example:
+
+            with db:
+                outbox.put(db, trimq.Message.of("orders", {"id": 42, "amount": 30}))
+            relay.notify()
+        """
         self._wake.set()
 
     async def drain(self) -> None:
@@ -518,6 +550,9 @@ class Relay:
 @asynccontextmanager
 async def open_relay(client: Client, path: str | Path | Connection) -> AsyncIterator[Relay]:
     """Run a `Relay`, which sends the rows of a database's outbox, for the duration of the block.
+
+        async with outbox.open_relay(mq, "shop.db") as relay:
+            await relay.drain()  # a service would stay in this block
 
     The outbox's tables are created or upgraded if necessary. Entering the block waits for a database that is locked or
     refuses the connection, and raises for a missing right or an unusable file. From then on, the relay logs every

@@ -80,7 +80,14 @@ _INSERT: Final = "INSERT INTO trimq_outbox (topic, body, fields) VALUES ({}, {},
 
 
 def create(db: Connection) -> None:
-    """Create or upgrade the outbox's tables, and commit. With a Django connection, the migration commits instead."""
+    """Create or upgrade the outbox's tables, and commit. With a Django connection, the migration commits instead.
+
+    For example:
+
+        db = sqlite3.connect("shop.db")
+        outbox.create(db)
+        db.close()
+    """
     for statement in _schema_changes(db, current_schema_only=True):
         run(db, statement)
     if not hasattr(db, "vendor"):
@@ -89,6 +96,10 @@ def create(db: Connection) -> None:
 
 def put(db: Connection, message: Message) -> str:
     """Write a message to the outbox as part of the connection's transaction, and return its unique id.
+
+        with db:  # your transaction
+            db.execute("insert into orders values (42)")
+            outbox.put(db, trimq.Message.of("orders", {"id": 42, "amount": 30}))
 
     The message's `delay` and `ttl` count from this call.
 
@@ -102,7 +113,15 @@ def put(db: Connection, message: Message) -> str:
 
 
 async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are optional
-    """Like `put`, for an async connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or a SQLAlchemy session."""
+    """Like `put`, for an async connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or a SQLAlchemy session.
+
+    For example:
+
+        async with aiosqlite.connect("shop.db") as db:
+            await db.execute("insert into orders values (42)")
+            await outbox.put_async(db, trimq.Message.of("orders", {"id": 42, "amount": 30}))
+            await db.commit()
+    """
     driver = driver_of(db)
     # asyncpg's pool has `execute` too, which runs outside the caller's transaction.
     if driver is None or not is_async(db) or (driver == "asyncpg" and not hasattr(db, "is_in_transaction")):
@@ -163,7 +182,12 @@ def decode_message(topic: str, body: bytes, text: str) -> Message:
 
 
 def pending(db: Connection) -> int:
-    """Return the number of messages that are waiting to be sent, excluding failed ones."""
+    """Return the number of messages that are waiting to be sent, excluding failed ones.
+
+    For example:
+
+        print(outbox.pending(db), "messages are waiting")
+    """
     (count,) = run(db, "SELECT count(*) FROM trimq_outbox WHERE error IS NULL").fetchone()
     return int(count)
 
@@ -180,7 +204,13 @@ class FailedRow:
 
 
 def failed(db: Connection) -> list[FailedRow]:
-    """Return the rows that the broker permanently rejected, oldest first."""
+    """Return the rows that the broker permanently rejected, oldest first.
+
+    For example:
+
+        for row in outbox.failed(db):
+            print(row.topic, row.error)
+    """
     rows = run(
         db, "SELECT number, fields, topic, body, error FROM trimq_outbox WHERE error IS NOT NULL ORDER BY number"
     ).fetchall()
@@ -192,6 +222,10 @@ def failed(db: Connection) -> list[FailedRow]:
 
 def forget(db: Connection, number: int, *, retry: bool = False) -> None:
     """Delete a failed row, or with `retry=True` have the relay send it again.
+
+        with db:
+            for row in outbox.failed(db):
+                outbox.forget(db, row.number, retry=True)
 
     The change is part of the connection's transaction.
     """

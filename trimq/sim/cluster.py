@@ -175,7 +175,14 @@ BROKER = BrokerConfig()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimSettings:
-    """Size and timing of a simulated cluster. All times are simulated time."""
+    """Size and timing of a simulated cluster. All times are simulated time.
+
+    For example:
+
+        @simulate(seeds=1, settings=SimSettings(nodes=5, latency_ms=5))
+        async def test_five_nodes(sim):
+            assert len(sim.nodes) == 5
+    """
 
     nodes: int = 3
     groups: int = 1
@@ -399,7 +406,16 @@ class SimNode:
 
 
 class Simulation:
-    """The cluster, network and clock of one simulated run. Created by `run_simulation`."""
+    """The cluster, network and clock of one simulated run. `simulate` passes it to a test, as does `run_simulation`.
+
+    For example:
+
+        @simulate(seeds=1)
+        async def test_sends_go_on_without_the_leader(sim):
+            async with sim.client() as mq:
+                sim.isolate(sim.leader("broker-a"))
+                await mq.send("orders", "a lamp")
+    """
 
     def __init__(
         self, clock: VirtualClock, trace: Trace, nursery: trio.Nursery, seed: object, settings: SimSettings
@@ -522,6 +538,16 @@ class Simulation:
     ) -> None:
         """Send `messages` and deliver them to `handler`, while workers crash and a leader loses power.
 
+            @simulate(seeds=1)
+            async def test_each_order_is_billed_once(sim):
+                billed = {}
+
+                async def bill(message):
+                    billed[message.keys[0]] = int(message.body)
+
+                await sim.deliver([trimq.Message.of("orders", "30", keys=["42"])], bill)
+                assert billed == {"42": 30}
+
         Returns when every message has been handled and acknowledged. At least one message is handled to completion
         *twice*.
 
@@ -615,6 +641,14 @@ def simulate(
     seeds: int = 20, *, first_seed: int = 0, settings: SimSettings | None = None
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Turn an async function into a test that runs once per seed, each time in a new simulation.
+
+        @simulate(seeds=2)
+        async def test_a_job_survives_its_leader(sim):
+            await sim.spawn(app.open)
+            async with app.sending():
+                job = await bill.send(42, Decimal(30))
+                await sim.leader("broker-a").kill(power=True)
+                assert await job.result() == Invoice(order_id=42, total=30)
 
     The function's first argument is the `Simulation`. Any others are pytest fixtures, shared by all seeds. A failure
     carries a note with its seed.

@@ -59,7 +59,19 @@ class ClientHost:
 
 
 class SimProcess(Generic[T]):
-    """A process of the application, on a host of its own. `Simulation.spawn` creates it."""
+    """A process of the application, on a host of its own. `Simulation.spawn` creates it.
+
+    For example:
+
+        @simulate(seeds=1)
+        async def test_a_job_waits_for_the_next_worker(sim):
+            worker = await sim.spawn(app.open)
+            await worker.kill()
+            async with app.sending():
+                job = await bill.send(42, Decimal(30))
+                await sim.spawn(app.open)
+                assert await job.result() == Invoice(order_id=42, total=30)
+    """
 
     value: T
     """What its block has yielded."""

@@ -40,6 +40,7 @@ __all__ = ["CallNext", "Group", "Handler", "Host", "Middleware", "dispatcher"]
 CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
 """A function that runs the remaining middleware and the handler, and returns the handler's result."""
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
+"""A function for `App.middleware`, which wraps every handler."""
 _InThread: TypeAlias = Callable[[Callable[[], object]], Awaitable[object]]
 
 NOT_AWAITED = "the handler did not await a send: write `await` before it, or in a plain `def` use .blocking"

@@ -12,6 +12,7 @@ from trimq.client.model import Received
 __all__ = ["Hook", "await_in_hooks", "call_in_hooks"]
 
 Hook: TypeAlias = Callable[[Received], AbstractContextManager[object]]
+"""A function for `App.hook`. It returns a context manager that wraps one call of a handler or task."""
 
 
 class _Observing:

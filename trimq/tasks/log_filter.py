@@ -11,7 +11,15 @@ __all__ = ["JobIdFilter"]
 
 
 class JobIdFilter(logging.Filter):
-    """A filter for a log handler. It sets each record's `job_id` to the id of the running job or message, or to "-"."""
+    """A filter for a log handler. It sets each record's `job_id` to the id of the running job or message, or to "-".
+
+    For example:
+
+        handler = logging.StreamHandler()
+        handler.addFilter(JobIdFilter())
+        handler.setFormatter(logging.Formatter("%(levelname)s [%(job_id)s] %(message)s"))
+        logging.getLogger("shop").addHandler(handler)
+    """
 
     def filter(self, record: logging.LogRecord) -> bool:
         attempt = running_delivery.get()

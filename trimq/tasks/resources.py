@@ -19,7 +19,15 @@ class _Injected:
 
 
 injected: Any = _Injected()  # Any: it is the default for a parameter of any type
-"""The default for a task's parameter that receives a resource. Type checkers then let `send` leave it out."""
+"""The default for a task's parameter that receives a resource. Type checkers then let `send` leave it out.
+
+For example:
+
+    @app.task
+    async def save(order_id: int, db: sqlite3.Connection = injected) -> None:
+        with db:
+            db.execute("insert or ignore into orders values (?)", [order_id])
+"""
 
 Setup = Callable[..., AsyncIterator[object]]
 

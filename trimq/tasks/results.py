@@ -28,7 +28,16 @@ ATTEMPT_S: Final = 10.0
 
 
 class JobFailed(TrimqError):
-    """Raised for the result of a job that has none: it is dead or gone, or has run without storing a valid one."""
+    """Raised for the result of a job that has none: it is dead or gone, or has run without storing a valid one.
+
+    For example:
+
+        job = await bill.send(43, Decimal(0))
+        try:
+            await job.result()
+        except JobFailed as error:
+            print(error.state, error.error_type, error)
+    """
 
     def __init__(
         self,

@@ -276,33 +276,60 @@ class _JobBase:
 
 
 class Job(_JobBase, Generic[R]):
-    """One call of a task, which has been sent."""
+    """One call of a task, which has been sent. `Task.send`, `Task.job` and `Task.find` return it.
+
+    For example:
+
+        job = await bill.send(42, Decimal("9.90"))
+        print(job.id, await job.result())
+    """
 
     __slots__ = ()
 
     async def result(self, *, timeout: float | timedelta | None = None) -> R:
         """Wait for the job to end, and return what the task returned. For an unknown job, the wait goes on.
 
+            invoice = await job.result(timeout=30)
+
         Raises:
             JobFailed: if the job is dead or gone, or is done without a result.
             TimeoutError: after `timeout` seconds. The job continues.
             Denied: if the account may not read the task's results.
+            BadRequest: if the task stores no results, or the job was sent with `result=False`.
         """
         with nullcontext() if timeout is None else anyio.fail_after(_seconds(timeout)):
             result: R = await self._task.host._with_client(self._reading())
         return result
 
     async def status(self) -> JobStatus:
-        """Return what has become of the job: its state, attempt, worker and failures."""
+        """Return what has become of the job: its state, attempt, worker and failures.
+
+        For example:
+
+            status = await job.status()
+            print(status.state, status.attempt, status.error)
+        """
         return await self._task.host._with_client(partial(self._task.status, self.id))
 
     async def cancel(self) -> bool:
-        """Remove the job, also if it is dead. Return False if it is running, has ended otherwise, or is unknown."""
+        """Remove the job, also if it is dead. Return False if it is running, has ended otherwise, or is unknown.
+
+        For example:
+
+            job = await bill.options(delay=timedelta(days=1)).send(42, Decimal("9.90"))
+            assert await job.cancel()
+        """
         return await self._task.host._with_client(partial(self._task.cancel, self.id))
 
 
 class BlockingJob(_JobBase, Generic[R]):
-    """A `Job` for code without an event loop."""
+    """A `Job` for code without an event loop.
+
+    For example:
+
+        job = bill.blocking.send(42, Decimal("9.90"))
+        print(job.result(timeout=30), job.status().state)
+    """
 
     __slots__ = ()
 
@@ -341,7 +368,9 @@ class _Sender(Generic[P]):
         order_key: str | None = None,
         result: bool | None = None,
     ) -> Self:
-        """Return the task with options for its sends, as in `task.options(priority=2).send(...)`.
+        """Return the task with options for its sends. The task itself stays as it is.
+
+            await bill.options(delay=timedelta(minutes=5), idempotency_key="order-42").send(42, Decimal("9.90"))
 
         Args:
             delay: Run the job this much later.
@@ -351,6 +380,9 @@ class _Sender(Generic[P]):
             require_same_body: Raise `BadRequest` instead, unless the first job had the same arguments.
             order_key: For an ordered task, the job starts after those with this key that were sent before it.
             result: False if nobody will ask for the result, which is then not stored.
+
+        Raises:
+            BadRequest: if the task does not have this priority, or gets an `order_key` without being `ordered`.
         """
         priorities = self._task.settings.priorities
         if priority is not None and priority not in range(priorities or 0):
@@ -370,6 +402,10 @@ class _Sender(Generic[P]):
     def message(self, *args: P.args, **kwargs: P.kwargs) -> Message:
         """Return the message of a job, for `trimq.outbox.put` or a producer. Its `id` is that of the job.
 
+            with db:  # the job is sent if this transaction commits
+                db.execute("insert into orders values (42)")
+                outbox.put(db, bill.message(42, Decimal("9.90")))
+
         Raises `BadRequest` if the arguments do not match the task's parameters.
         """
         task = self._task
@@ -386,10 +422,20 @@ class _Sender(Generic[P]):
 
 
 class BlockingTask(_Sender[P], Generic[P, R]):
-    """A task for code without an event loop, such as the views of Django and Flask."""
+    """A task for code without an event loop, such as the views of Django and Flask. `Task.blocking` returns it.
+
+    For example:
+
+        job = bill.blocking.options(idempotency_key="order-42").send(42, Decimal("9.90"))
+    """
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
-        """Like `Task.send`. If the application is not running, this uses `trimq.blocking.shared`."""
+        """Like `Task.send`. If the application is not running, this uses `trimq.blocking.shared`.
+
+        For example:
+
+            job = bill.blocking.send(42, Decimal("9.90"))
+        """
         receipt = self._task.host._with_client_blocking(partial(self._task.send, self.message(*args, **kwargs)), None)
         return BlockingJob(self._task, receipt.id, receipt, self._wants_result)
 
@@ -404,13 +450,21 @@ class BlockingTask(_Sender[P], Generic[P, R]):
 
 
 class Task(_Sender[P], Generic[P, R]):
-    """A function that workers run in the background. `App.task` creates it."""
+    """A function that workers run in the background. `App.task` creates it.
+
+        job = await bill.send(42, Decimal("9.90"))  # a worker runs it
+        invoice = await bill(42, Decimal("9.90"))  # it runs here and now, as in a unit test
+
+    A direct call sends and injects nothing.
+    """
 
     def __init__(self, host: Host, function: Callable[P, object], settings: TaskSettings, resources: Resources) -> None:
         super().__init__(Definition(host, function, settings, resources))
         update_wrapper(self, function, updated=())
         self.topic = settings.topic
+        """The name of the topic that holds its jobs."""
         self.group = settings.group
+        """The name of its workers' consumer group."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:  # Any: a result, or a coroutine that returns one
         """Call the function here and now, as in a unit test. Nothing is sent or injected."""
@@ -427,9 +481,14 @@ class Task(_Sender[P], Generic[P, R]):
         return f"<task {self._task.name}>"
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Job[R]]:
-        """Send a job, and return it once it is stored. Await the result.
+        """Send a job with these arguments, and return it once it is stored. The call must be awaited.
 
-        Raises `BadRequest` if the arguments do not match the task's parameters, and the errors of `Client.send`.
+            job = await bill.send(42, amount=Decimal("9.90"))
+
+        Raises:
+            BadRequest: if the arguments do not match the task's parameters.
+            RuntimeError: if the application is not running; see `App.sending`. Under Django it need not be.
+            TrimqError: if the job could not be sent, as for `Producer.send`.
         """
         return noted(self._send(self.message(*args, **kwargs)))
 
@@ -438,17 +497,34 @@ class Task(_Sender[P], Generic[P, R]):
         return Job(self._task, receipt.id, receipt, self._wants_result)
 
     def job(self, id: str) -> Job[R]:
-        """Return the job with this id, which any process may have sent."""
+        """Return the job with this id, which any process may have sent.
+
+            invoice = await bill.job(job_id).result(timeout=30)
+
+        Raises `BadRequest` if `id` does not have the form of a job's id.
+        """
         return Job(self._task, _checked_id(id))
 
     async def find(self, idempotency_key: str) -> Job[R] | None:
-        """Return the newest job that was sent with this key, also after the key's window, or None."""
+        """Return the newest job that was sent with this key, also after the key's window, or None.
+
+        For example:
+
+            await bill.options(idempotency_key="order-42").send(42, Decimal("9.90"))
+            if job := await bill.find("order-42"):
+                print(await job.status())
+        """
         id = await self._task.host._with_client(partial(self._task.find, idempotency_key))
         return None if id is None else Job(self._task, id)
 
     @property
     def blocking(self) -> BlockingTask[P, R]:
-        """The same task, with methods that need no `await`."""
+        """The same task, with methods that need no `await`.
+
+        For example:
+
+            invoice = bill.blocking.send(42, Decimal("9.90")).result(timeout=30)
+        """
         return BlockingTask(self._task, self._fields, wants_result=self._wants_result)
 
 

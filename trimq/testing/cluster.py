@@ -236,8 +236,11 @@ class _Node:
 class ClusterThread(ServerThread):
     """A cluster of three brokers and a name server, with methods to kill and partition nodes.
 
-    Use it as a context manager. The nodes are named `n0`, `n1` and `n2`, and methods also accept "leader". `broker`
-    sets `BrokerConfig` fields on every node.
+        with ClusterThread() as cluster, blocking.connect(cluster.namesrv) as mq:
+            mq.send("orders", "a lamp")
+
+    The `mq_cluster` fixture gives a test one that is running. The nodes are named `n0`, `n1` and `n2`, and methods also
+    accept "leader". `broker` sets `BrokerConfig` fields on every node.
     """
 
     def __init__(self, *, broker: dict[str, Any] | None = None) -> None:
@@ -254,7 +257,13 @@ class ClusterThread(ServerThread):
         return self._call(self._find, "leader").name
 
     def kill(self, node: str = "leader", *, power: bool = False) -> str:
-        """Kill a node as `kill -9` does, and return its name. With `power`, its unsynced writes are lost too."""
+        """Kill a node as `kill -9` does, and return its name. With `power`, its unsynced writes are lost too.
+
+        For example:
+
+            node = mq_cluster.kill("leader", power=True)
+            mq_cluster.start(node)
+        """
         return self._call(self._kill, node, power)
 
     def start(self, node: str) -> None:
@@ -262,7 +271,13 @@ class ClusterThread(ServerThread):
         self._call(self._start, node)
 
     def partition(self, node: str = "leader", *, from_clients: bool = True) -> str:
-        """Partition a node from its peers and, by default, from clients and the name server. Return its name."""
+        """Partition a node from its peers and, by default, from clients and the name server. Return its name.
+
+        For example:
+
+            mq_cluster.partition("leader", from_clients=False)
+            mq_cluster.heal()
+        """
         return self._call(self._partition, node, from_clients)
 
     def heal(self) -> None:

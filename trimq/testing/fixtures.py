@@ -95,7 +95,14 @@ def _raise_first(failures: _Failures) -> None:
 
 @pytest.fixture
 def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerThread]:
-    """An empty in-memory broker for this test, on a real port. Connect with `trimq.connect(mq.namesrv)`."""
+    """An empty in-memory broker for this test, on a real port. Connect with `trimq.connect(mq.namesrv)`.
+
+        def test_an_order_is_stored(mq):
+            with blocking.connect(mq.namesrv) as client:
+                assert client.send("orders", "a lamp").offset == 0
+
+    An exception in a handler fails the test, unless the test expects it: `@pytest.mark.trimq(raises=ValueError)`.
+    """
     from broker.config import BrokerConfig
     from trimq.standalone import BrokerThread
 
@@ -111,9 +118,14 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
 def mq_app(
     request: pytest.FixtureRequest, mq: BrokerThread, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Service]]:
-    """A function that runs an `App` against `mq` until the test ends.
+    """A function that runs an `App` against `mq` until the test ends, and returns a `Service`.
 
-    Call `service = mq_app(app)`, then `service.send(topic, body)`. `mq_app(app, outbox=database)` also runs a relay.
+        def test_an_order_is_billed(mq_app):
+            service = mq_app(app)
+            service.send("orders", Order(id=42, amount=30))
+            assert service.messages("bills", Invoice) == [Invoice(order_id=42, total=30)]
+
+    `mq_app(app, outbox=database)` also runs a relay.
     """
     from trimq.testing.service import open_service
 
@@ -126,7 +138,16 @@ def mq_app(
 
 @pytest.fixture
 def mq_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterThread]:
-    """A three-node cluster on real ports, with `kill("leader")`, `partition("leader")` and `heal()`."""
+    """A three-node cluster on real ports: a `ClusterThread`, with `kill("leader")`, `partition("leader")` and `heal()`.
+
+    For example:
+
+        def test_sends_go_on_without_the_leader(mq_cluster):
+            with blocking.connect(mq_cluster.namesrv) as client:
+                client.send("orders", "a lamp")
+                mq_cluster.kill("leader")
+                client.send("orders", "a bulb", timeout=60)  # waits for the new leader
+    """
     from trimq.testing.cluster import ClusterThread
 
     settings = _option(request, "broker", None) or {}

@@ -32,7 +32,14 @@ POLL_S = 0.02
 
 
 class Service:
-    """A running application. Its handlers run under asyncio, in another thread."""
+    """An application that the `mq_app` fixture runs. Its handlers run under asyncio, in another thread.
+
+    For example:
+
+        service = mq_app(app)
+        service.send("orders", Order(id=42, amount=30))
+        assert len(service.messages("bills")) == 1
+    """
 
     def __init__(self, app: App, portal: Portal) -> None:
         self._app = app
@@ -46,13 +53,22 @@ class Service:
         return self._app.blocking
 
     def send(self, topic: str, body: object, /, *, timeout: float = 30.0, **fields: Unpack[MessageFields]) -> Receipt:
-        """Send a message, then wait until the application has processed everything (see `drain`)."""
+        """Send a message, then wait until the application has processed everything (see `drain`).
+
+        For example:
+
+            service.send("orders", Order(id=42, amount=30), tag="paid")
+        """
         receipt = self.mq.send(topic, body, timeout=timeout, **fields)
         self.drain(timeout=timeout)
         return receipt
 
     def drain(self, *, timeout: float = 30.0) -> None:
         """Wait until every message, including retries and handlers' results, is acknowledged or dead-lettered.
+
+            job = bill.blocking.send(42, Decimal("9.90"))
+            service.drain()
+            assert job.status().state == "done"
 
         That includes the rows of each outbox that the application relays. Raises TimeoutError after `timeout` seconds.
         """
@@ -62,7 +78,13 @@ class Service:
             raise TimeoutError(f"the application still has messages to process after {timeout:g} s") from None
 
     def messages(self, topic: str, type: Any = Received) -> list[Any]:
-        """Return all messages of a topic, oldest first. With `type`, return their bodies decoded from JSON."""
+        """Return all messages of a topic, oldest first. With `type`, return their bodies decoded from JSON.
+
+        For example:
+
+            service.send("orders", Order(id=42, amount=30))
+            assert service.messages("bills", Invoice) == [Invoice(order_id=42, total=30)]
+        """
         with self.mq.pull() as reader:
             try:
                 reader.queues(topic)
@@ -71,7 +93,13 @@ class Service:
             return [each if type is Received else each.json(type) for each in reader.iterate(topic)]
 
     def dead_letters(self, group: str) -> list[DeadLetterMessage]:
-        """Return the dead letters of one of the application's consumer groups."""
+        """Return the dead letters of one of the application's consumer groups.
+
+            service.send("orders", Order(id=43, amount=0))
+            assert [letter.reason for letter in service.dead_letters("billing")] == ["nothing to bill"]
+
+        Raises `LookupError` if the application has no such group.
+        """
         if group not in self._app._groups:
             raise LookupError(f"the application has no consumer group {group!r}; it has {', '.join(self._app._groups)}")
         with self.mq.admin.dead_letters(group) as letters:
