@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,14 @@ from mkdocs.structure.files import File
 ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:|#)([^)\s]+)\)")
 SEARCH_BOOSTS = {
-    **dict.fromkeys(("decisions", "protocol.md", "contributing.md", "simulation.md", "architecture.md"), 0.4),
-    **dict.fromkeys(("commands.md", "configuration.md", "index.zh.md", "getting-started.zh.md"), 0.7),
+    "guide/questions.md": 0.1,
+    "operations.md": 0.1,
+    "internals/": 0.4,
+    "reference/api/": 0.4,
+    "reference/commands.md": 0.7,
+    "reference/configuration.md": 0.7,
 }
-"""Internals and generated reference pages rank below the guides in search results."""
+"""By the start of a page's path. Lists of links, internals and generated pages rank below the others in a search."""
 
 
 def on_files(files: Any, config: Any) -> Any:  # Any: MkDocs' types
@@ -26,8 +31,12 @@ def on_files(files: Any, config: Any) -> Any:  # Any: MkDocs' types
 
 def on_page_markdown(markdown: str, page: Any, config: Any, files: Any) -> str:
     def shown(link: re.Match[str]) -> str:
-        target = (Path(page.file.src_uri).parent / link[2].partition("#")[0]).as_posix()
-        return link[0] if link[2].partition("#")[0].endswith(".md") and not target.startswith("../") else link[1]
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link[2].partition("#")[0]))
+        if not target.startswith("../"):
+            return link[0]
+        return link[1] if link[1].startswith("`") else f"{link[1]} (`{target.removeprefix('../')}`)"
 
-    page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
+    path = page.file.src_uri
+    boosts = [boost for start, boost in SEARCH_BOOSTS.items() if path.startswith(start)]
+    page.meta["search"] = {"boost": min(boosts, default=1)}
     return LINK.sub(shown, markdown)

@@ -2,29 +2,26 @@
 
 import pytest
 
-from tests.docs.blocks import ROOT, Block
+from tests.docs.blocks import ROOT, Block, blocks
 
-JOBS = Block("reference/django", "import os")
-TASKS = Block("reference/django", "import logging")
-VIEWS = Block("reference/django", "from django.db")
-DJANGO_TEST = Block("reference/django", "import pytest")
 LOGGING = Block("reference/django", "LOGGING")
-FASTAPI = Block("reference/frameworks", "import os")
-FASTAPI_TEST = Block("reference/frameworks", "import psycopg")
-
 FILES = {
-    "django_shop/shop/jobs.py": JOBS,
-    "django_shop/orders/tasks.py": TASKS,
-    "django_shop/orders/views.py": VIEWS,
-    "django_shop/test_orders.py": DJANGO_TEST,
-    "fastapi_shop/shop.py": FASTAPI,
-    "fastapi_shop/test_shop.py": FASTAPI_TEST,
+    "django": [
+        "shop/jobs.py",
+        "shop/urls.py",
+        "orders/models.py",
+        "orders/tasks.py",
+        "orders/views.py",
+        "test_orders.py",
+    ],
+    "fastapi": ["shop.py", "test_shop.py"],
 }
 
 
-@pytest.mark.parametrize("name", FILES)
-def test_the_manual_has_the_whole_file(name):
-    assert FILES[name].text == (ROOT / "examples" / name).read_text(encoding="utf-8")
+@pytest.mark.parametrize(("page", "name"), [(page, name) for page, names in FILES.items() for name in names])
+def test_the_guide_has_the_whole_file(page, name):
+    source = (ROOT / f"examples/{page}_shop" / name).read_text(encoding="utf-8")
+    assert f"# {name}\n{source}" in blocks(f"docs/guide/{page}.md", "python")
 
 
 def test_the_manual_has_the_projects_logging():

@@ -109,10 +109,9 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 def test_a_checkout_is_installed_and_its_grpc_code_made_again(machine: Machine) -> None:
-    *install, start = INSTALL.lines
     checkout = machine.clone()
-    machine.online("\n".join([*install, *PROTOC.lines, "git diff --exit-code"]), checkout)
-    assert "127.0.0.1:9876" in machine.start(f"{checkout}/.venv/bin/{start}").stdout.readline()
+    machine.online("\n".join([*INSTALL.lines, *PROTOC.lines, "git diff --exit-code"]), checkout)
+    assert "127.0.0.1:9876" in machine.start(f"{checkout}/.venv/bin/trimq standalone").stdout.readline()
 
 
 def test_three_nodes_are_started_watched_upgraded_and_restored(machine: Machine) -> None:

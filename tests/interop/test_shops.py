@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import Block
+from tests.docs.reader import Reader
 from tests.frameworks.helpers.checks import EXAMPLES, check_in_django, check_sentry, django_shop
 from tests.frameworks.helpers.sentry import recording_sentry
 from tests.interop.environments import python_with
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.interop
 DJANGO_COMMANDS = Block("reference/django", "python manage.py migrate")
 TASKS_SETTING = Block("reference/django", "TASKS")
 A_DJANGO_TASK = Block("reference/django", "from django.tasks")
-FASTAPI_COMMANDS = Block("reference/frameworks", "python shop.py")
+FASTAPI_COMMANDS = ["python shop.py", "trimq run shop:app", "uvicorn shop:api --port 8000"]
 
 COMMON = ["psycopg[binary,pool]", "gunicorn", "uvicorn", "fastapi", "httpx", "pytest-django", "pytest-timeout"]
 ORDERS = 30
@@ -134,12 +135,18 @@ def test_the_fastapi_shop(python, mq_cluster, server):
     folder, environment = EXAMPLES / "fastapi_shop", {"NAMESRV_ADDR": mq_cluster.namesrv}
     with (
         recording_sentry() as (dsn, events),
-        deployed(python, folder, FASTAPI_COMMANDS.lines, SENTRY_DSN=dsn, **environment) as url,
+        deployed(python, folder, FASTAPI_COMMANDS, SENTRY_DSN=dsn, **environment) as url,
     ):
         dead = place_orders(url, mq_cluster, server, "bills", as_json=True)
     assert dead_jobs(events) == [("shop-bill", dead, "nothing to bill")]
-    command = [python, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir=.", "-p", "no:cacheprovider", "test_shop.py"]
-    subprocess.run(command, cwd=folder, check=True)
+
+
+@pytest.mark.parametrize("page", ["django", "fastapi"])
+def test_the_guides_page(page, python, server, tmp_path):
+    with ExitStack() as stack:
+        reader = Reader(tmp_path, stack, programs=python.parent)
+        reader.start_broker()
+        reader.follow(page)
 
 
 def test_the_cases_inside_a_django_project(python, server, tmp_path):

@@ -1,6 +1,6 @@
-"""`python -m tests.interop.three_machines BIN HOME`: the manual's cluster on three network namespaces.
+"""`python -m tests.interop.three_machines BIN HOME`: the guide's cluster, with Prometheus, on three network namespaces.
 
-Runs the manual's commands with the trimq in BIN, from the directory HOME. Each machine gets only its own directory.
+Runs its commands with the trimq in BIN, from the directory HOME. Each machine gets only its own directory.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from urllib.parse import quote
 from tests.docs.blocks import Block
 from trimq.testing.namespaces import enter, open_namespaces
 
-SET_UP = Block("reference/deployment", "trimq init")
-LOG_IN = Block("reference/deployment", ". trimq-cluster")
+INIT = "trimq init 10.0.0.1 10.0.0.2 10.0.0.3"
+STARTS = [f"trimq node trimq-cluster/10.0.0.{number}" for number in (1, 2, 3)]
+MONITOR = "prometheus --config.file=trimq-cluster/prometheus/prometheus.yml"
+LOG_IN = ". trimq-cluster/admin.env"
 RENEW = Block("reference/deployment", "trimq certs")
 
 NODES = ["n0", "n1", "n2"]
@@ -55,8 +57,6 @@ def series(query):
 def main(programs: Path, home: Path) -> None:
     enter()
     environment = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(home)}
-    init, *starts, monitor = SET_UP.lines
-    log_in, *checks = LOG_IN.lines
 
     def shell(*lines):
         script = "\n".join(lines)
@@ -78,26 +78,26 @@ def main(programs: Path, home: Path) -> None:
 
         def start_node(number):
             name = NODES[number]
-            return start([*namespaces.prefix(name), *shlex.split(starts[number])], home / name, name)
+            return start([*namespaces.prefix(name), *shlex.split(STARTS[number])], home / name, name)
 
         def ready_lines():
             return sum((home / f"{name}.log").read_text().count("The broker is ready") for name in NODES)
 
         begin = time.monotonic()
-        succeed(init)
-        for name, line in zip(NODES, starts, strict=True):
+        succeed(INIT)
+        for name, line in zip(NODES, STARTS, strict=True):
             own = line.split()[-1]
             shutil.copytree(home / own, home / name / own)
         nodes = [start_node(number) for number in range(3)]
         private = ["--web.listen-address=127.0.0.1:9090", f"--storage.tsdb.path={home}/tsdb"]
-        start([*shlex.split(monitor), *private], home, "prometheus")
+        start([*shlex.split(MONITOR), *private], home, "prometheus")
         until(lambda: ready_lines() == 3, "three ready brokers")
         print(f"three brokers ready {time.monotonic() - begin:.1f} s after `trimq init` began")
-        until(lambda: shell(log_in, "trimq doctor").returncode == 0, "a cluster without findings")
-        succeed(log_in, *checks)
+        until(lambda: shell(LOG_IN, "trimq doctor").returncode == 0, "a cluster without findings")
+        succeed(LOG_IN, "trimq send orders hello")
 
         for spoil, error in {"unset TRIMQ_CA": "TLS", "unset TRIMQ_USER TRIMQ_SECRET": "signed"}.items():
-            refused = shell(log_in, spoil, "trimq send orders refused")
+            refused = shell(LOG_IN, spoil, "trimq send orders refused")
             print(f"$ {spoil}; trimq send orders refused", refused.stderr, sep="\n")
             assert (refused.returncode, error in refused.stderr) == (1, True)
 
@@ -113,13 +113,13 @@ def main(programs: Path, home: Path) -> None:
         number = NODES.index(leader["metric"]["replica"])
         nodes[number].kill()
         nodes[number].wait()
-        succeed(log_in, "trimq send orders after-failover")
+        succeed(LOG_IN, "trimq send orders after-failover")
         succeed(RENEW.text.replace("10.0.0.1", namespaces.hosts[NODES[number]]))
         for renewed in (home / "trimq-cluster/ca").glob("10.*"):
-            shutil.copy(renewed, home / NODES[number] / starts[number].split()[-1])
+            shutil.copy(renewed, home / NODES[number] / STARTS[number].split()[-1])
         nodes[number] = start_node(number)
         until(lambda: ready_lines() == 4, "the restarted broker")
-        read = succeed(log_in, "trimq consume orders --no-follow")
+        read = succeed(LOG_IN, "trimq consume orders --no-follow")
         assert ("hello" in read, "after-failover" in read, "refused" in read) == (True, True, False)
 
         for node in nodes:

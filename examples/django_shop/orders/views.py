@@ -2,6 +2,7 @@ from django.db import connection, transaction
 from django.forms import modelform_factory
 from django.http import JsonResponse
 from django.shortcuts import aget_object_or_404
+from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST
 
 from orders.models import Order
@@ -11,6 +12,7 @@ from trimq import outbox
 OrderForm = modelform_factory(Order, fields=["item", "cents"])
 
 
+@csrf_exempt  # only so that curl can call it
 @require_POST
 def place(request):
     form = OrderForm(request.POST)

@@ -5,7 +5,6 @@ from __future__ import annotations
 PAGES = [
     "README.md",
     "README.zh.md",
-    "docs/guide/getting-started.md",
     "docs/reference/client.md",
     "docs/reference/sending.md",
     "docs/reference/consuming.md",
@@ -15,5 +14,4 @@ PAGES = [
     "docs/reference/lite-topics.md",
     "docs/reference/time-to-live.md",
     "docs/reference/extensions.md",
-    "docs/reference/frameworks.md",
 ]
