@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -55,6 +56,14 @@ def test_help_imports_nothing_heavy() -> None:
     output = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
     assert "standalone" in output
     assert output.splitlines()[-1] == "[]"
+
+
+def test_the_help_describes_a_few_commands_that_exist_and_names_all() -> None:
+    common, _, named = CliRunner().invoke(main, ["--help"]).output.partition("All commands:")
+    described = re.findall(r"(?m)^  (\w+(?: \w+)?)  ", common)
+    assert 15 <= len(described) <= 25
+    assert not [each for each in described if CliRunner().invoke(main, [*each.split(), "-h"]).exit_code]
+    assert re.findall(r"\w+", named.partition(".")[0]) == main.list_commands(click.Context(main))
 
 
 @pytest.mark.parametrize("wrong", [["sned"], ["admin", "topicLst"]])

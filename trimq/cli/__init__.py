@@ -31,7 +31,7 @@ class CommandEntry:
 
     target: str
     """`module:attribute`."""
-    help: str
+    help: str = ""
     hidden: bool = False
     """Whether to omit the command from the help, as for an alias."""
 
@@ -88,10 +88,18 @@ class LazyGroup(OrderedGroup):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, self._entries))  # one column for all sections
-        for title, entries in self._sections.items():
-            with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), it.help) for name, it in entries.items() if not it.hidden])
+        shown = {
+            title: {name: entry.help for name, entry in entries.items() if not entry.hidden}
+            for title, entries in self._sections.items()
+        }
+        _write_sections(formatter, shown)
+
+
+def _write_sections(formatter: click.HelpFormatter, sections: Mapping[str, Mapping[str, str]]) -> None:
+    width = max(len(name) for summaries in sections.values() for name in summaries)  # one column for all sections
+    for title, summaries in sections.items():
+        with formatter.section(title):
+            formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
 
 
 def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -114,62 +122,84 @@ def _escape_unencodable() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-main = LazyGroup(
+_COMMANDS = {
+    "account": "account:account",
+    "admin": "admin:command",
+    "backup": "backup:backup",
+    "bench": "bench:bench",
+    "broker": "nouns.broker:command",
+    "certs": "certs:certs",
+    "cluster": "cluster:command",
+    "console": "console:command",
+    "consume": "consume:command",
+    "context": "context:context",
+    "dlq": "nouns.dlq:command",
+    "doctor": "doctor:doctor",
+    "drill": "drill:drill",
+    "group": "nouns.group:command",
+    "init": "init:init",
+    "job": "nouns.job:command",
+    "machine": "nouns.machine:command",
+    "message": "nouns.message:command",
+    "mirror": "backup:mirror",
+    "node": "node:node",
+    "relay": "relay:command",
+    "restore": "backup:restore",
+    "run": "run:command",
+    "savepoint": "nouns.savepoint:command",
+    "schedule": "nouns.schedule:command",
+    "send": "send:command",
+    "standalone": "standalone:command",
+    "topic": "nouns.topic:command",
+}
+_COMMON = {
+    "Try it": {
+        "standalone": "Run a broker and the web console in one process.",
+        "cluster up": "Run three replicated nodes on this machine.",
+        "send": "Send messages from arguments, files or standard input.",
+        "consume": "Print messages as they arrive.",
+    },
+    "Run and follow jobs": {
+        "run": "Run a worker for an application's tasks and handlers.",
+        "relay": "Send the jobs and messages in a database's outbox.",
+        "job list": "Count each task's jobs, or list those in one state.",
+        "job show": "Show a job's state, arguments and traceback.",
+        "job retry": "Run failed jobs again.",
+        "job cancel": "Cancel jobs that are not running.",
+    },
+    "Manage messages": {
+        "topic list": "List the topics.",
+        "group list": "List the consumer groups with their lag.",
+        "group reset": "Rewind a consumer group, or skip its backlog.",
+        "dlq redrive": "Deliver a consumer group's dead letters again.",
+    },
+    "Run a cluster": {
+        "init": "Write the files for a secure cluster of three machines.",
+        "node": "Run one of its machines.",
+        "account create": "Create a login for an application.",
+        "doctor": "Check for problems, and suggest what to do.",
+        "console": "Run the web console.",
+        "machine replace": "Replace a dead machine or disk.",
+        "backup": "Save messages, topics and offsets to files.",
+    },
+}
+"""The commands that most people need, which the help describes. It only names the others."""
+
+
+class _MainGroup(LazyGroup):
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _write_sections(formatter, _COMMON)
+        with formatter.section("All commands"):
+            formatter.write_text(", ".join(_COMMANDS) + ".")
+
+
+main = _MainGroup(
     name="trimq",
     callback=_escape_unencodable,
-    help="A message broker that speaks RocketMQ's protocols. To try it, run `trimq standalone`, then `trimq send`.",
-    epilog="Commands use the name server from -n HOST:PORT, NAMESRV_ADDR or the current context, in that order, and "
-    "default to 127.0.0.1:9876. Use -h with any command for help.",
-    sections={
-        "Run": {
-            "standalone": CommandEntry(
-                "trimq.cli.standalone:command", "Run a name server and a broker in one process."
-            ),
-            "cluster": CommandEntry("trimq.cli.cluster:command", "Run three replicated nodes on this machine."),
-            "init": CommandEntry("trimq.cli.init:init", "Generate the files for a secure three-machine cluster."),
-            "node": CommandEntry("trimq.cli.node:node", "Run one node of a cluster generated by init."),
-            "console": CommandEntry("trimq.cli.console:command", "Run the web console."),
-        },
-        "Send and receive": {
-            "send": CommandEntry("trimq.cli.send:command", "Send messages from arguments, files or standard input."),
-            "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they arrive."),
-            "run": CommandEntry("trimq.cli.run:command", "Run a Python application's message handlers."),
-            "relay": CommandEntry("trimq.cli.relay:command", "Send the messages in a database's outbox."),
-        },
-        "Manage": {
-            "job": CommandEntry("trimq.cli.nouns.job:command", "Jobs: states, tracebacks, retry, cancel."),
-            "topic": CommandEntry("trimq.cli.nouns.topic:command", "Topics: list, create, retention, purge, delete."),
-            "group": CommandEntry("trimq.cli.nouns.group:command", "Consumer groups: lag, members, reset, skip."),
-            "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: inspect and redrive failed messages."),
-            "message": CommandEntry("trimq.cli.nouns.message:command", "Messages: list, search, show, cancel delayed."),
-            "schedule": CommandEntry("trimq.cli.nouns.schedule:command", "Cron schedules: list, create, delete."),
-            "savepoint": CommandEntry("trimq.cli.nouns.savepoint:command", "Savepoints: create, list, replay, delete."),
-            "broker": CommandEntry(
-                "trimq.cli.nouns.broker:command", "Replica groups: state, settings, leaders, nodes."
-            ),
-            "machine": CommandEntry("trimq.cli.nouns.machine:command", "Machines: add, replace, remove, maintenance."),
-            "account": CommandEntry("trimq.cli.account:account", "Accounts: logins, rights, secrets."),
-            "context": CommandEntry("trimq.cli.context:context", "Saved connections: address, login and CA."),
-            "certs": CommandEntry("trimq.cli.certs:certs", "Create TLS certificates."),
-        },
-        "Diagnose": {
-            "doctor": CommandEntry("trimq.cli.doctor:doctor", "Check a cluster for problems and suggest fixes."),
-            "bench": CommandEntry("trimq.cli.bench:bench", "Measure throughput and latency."),
-            "drill": CommandEntry(
-                "trimq.cli.drill:drill", "Inject faults into a local cluster and check for data loss."
-            ),
-        },
-        "Back up and migrate": {
-            "backup": CommandEntry("trimq.cli.backup:backup", "Save messages, topics, groups and offsets to files."),
-            "restore": CommandEntry("trimq.cli.backup:restore", "Restore a backup into an empty cluster."),
-            "mirror": CommandEntry("trimq.cli.backup:mirror", "Continuously copy a running cluster to another."),
-        },
-        "For users of RocketMQ's mqadmin": {
-            "admin": CommandEntry(
-                "trimq.cli.admin:command", "mqadmin-compatible commands: topicList, updateTopic, ..."
-            ),
-        },
-    },
+    help="A job queue and message broker, which speaks RocketMQ's protocols.",
+    epilog="Use -h with a command for its options and subcommands; `admin` has those of RocketMQ's mqadmin. Commands "
+    "connect to -n HOST:PORT, NAMESRV_ADDR or the current context, in that order, or else to 127.0.0.1:9876.",
+    entries={name: CommandEntry(f"trimq.cli.{target}") for name, target in _COMMANDS.items()},
     params=[
         click.Option(
             ["--context"], metavar="NAME", expose_value=False, callback=remember_context, help="Use a saved context."
