@@ -458,11 +458,11 @@ class App:
 
             @app.resource
             async def database() -> AsyncIterator[sqlite3.Connection]:
-                with contextlib.closing(sqlite3.connect("shop.db")) as db:
+                with contextlib.closing(sqlite3.connect("shop.db", check_same_thread=False)) as db:
                     yield db
 
-            @app.on("orders", group="ledger")
-            async def record(order: Order, db: sqlite3.Connection) -> None:
+            @app.on("orders", group="ledger", concurrency=1)
+            def record(order: Order, db: sqlite3.Connection) -> None:
                 with db:
                     db.execute("insert or ignore into orders values (?)", [order.id])
 

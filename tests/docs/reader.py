@@ -36,7 +36,10 @@ STEP = re.compile(r"^```(\w+)\n(.*?)^```$|^<!-- test: (\w+) (.*?) -->$", re.DOTA
 SERVER = re.compile(r"trimq (standalone|run|relay|node|console|machine replace)|python manage.py runserver|uvicorn")
 QUERY = re.compile(r"trimq (doctor|cluster status|\w+ (list|show)|admin \w+List)|curl -s (?!-d)|python manage.py shell")
 """Commands that change nothing. They are repeated until the cluster has got as far as the page."""
+LOGGED_ERROR = re.compile(r"(?m)^  [\w.]+: (.*)$")
+"""The last line of a traceback in a log. A server may only have those that the page shows."""
 VARYING = {
+    r"^.* WARNING broker[.:].*": "",  # about this machine, as when it has no compiler
     r"\b[0-9A-F]{32}\b": "ID",
     r"(?<=^secret) +\S+": "SECRET",
     r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d[\d,.+:]*( [A-Z]{3,5}\b)?": "TIME",
@@ -44,7 +47,7 @@ VARYING = {
     r"\b127(\.\d+){2}\.(\d+)(:\d+)?": r"HOST\2",
     r"\bpid \d+|\S+@\d+#\w+": "PROCESS",
     r"(?<![\w.:/])/(home|tmp)/\S*/": "FOLDER/",
-    r"(?<=queue )\d+(?=, offset)|(?<=standalone:)\d+(?=@)": "QUEUE",
+    r"(?<=queue )\d+(?=, offset)|(?<=[ae]:)\d+(?=@)": "QUEUE",
     r"\b(leader|follower)\b": "ROLE",
     r"(?<=killed )n\d|n\d(?= leads)": "NODE",
     r"(?<=\d) +\d+\.\d\b(?= +[\dA])": " RATE",
@@ -72,6 +75,8 @@ def comparable(text: str) -> str:
 
 
 def matches(shown: str, printed: str) -> bool:
+    if "..." not in shown and shown.count("leader") != printed.count("leader"):
+        return False  # any node may lead, but one must
     return doctest.OutputChecker().check_output(
         comparable(shown).replace("...\n", "..."), comparable(printed), doctest.ELLIPSIS
     )
@@ -111,7 +116,7 @@ class Reader:
         stack.callback(self._close_interpreter)
 
     def start_broker(self) -> None:
-        self._serve("trimq standalone", "ready: ...\nconsole: ")
+        self._serve("trimq standalone --dir data", "ready: ...\nconsole: ")
 
     def follow(self, page: str) -> None:
         actions = {
@@ -121,9 +126,12 @@ class Reader:
             "pycon": self._type_python,
             "kill": lambda command: self._servers.pop(command).stop(signal.SIGKILL),
         }
-        for language, block, verb, argument in STEP.findall((ROOT / f"docs/guide/{page}.md").read_text("utf-8")):
+        text = (ROOT / f"docs/guide/{page}.md").read_text("utf-8")
+        for language, block, verb, argument in STEP.findall(text):
             if language not in ("text", "sh"):
                 actions[language or verb](block or argument)
+        logs = "".join(log.read_text() for log in self._home.glob("*.log"))
+        assert not [error for error in LOGGED_ERROR.findall(logs) if error not in text], logs
 
     # Files
 
@@ -163,11 +171,11 @@ class Reader:
         return command
 
     def _run(self, command: str) -> str:
-        if command == "trimq cluster up":
+        if command.startswith("trimq cluster up"):
             self._stack.callback(self._run, "trimq cluster wipe")
         variables = self._home / "variables"
         done = subprocess.run(
-            ["bash", "-c", f"{self._as_run(command)}\nenv -0 > {variables}"],
+            ["bash", "-c", f"{self._as_run(command)}\nstatus=$?; env -0 > {variables}; exit $status"],
             cwd=self.folder,
             env=self._environment,
             stdin=subprocess.DEVNULL,
@@ -175,10 +183,12 @@ class Reader:
             stderr=subprocess.STDOUT,
             text=True,
             timeout=WITHIN_S,
-            check=True,
+            check=False,
         )
         self._environment = dict(each.split("=", 1) for each in variables.read_text().split("\0")[:-1])
         self._take_note(done.stdout)
+        if done.returncode and not re.search(r"(?m)^unhealthy: |^\d+ failed in", done.stdout):
+            return f"exit status {done.returncode}\n{done.stdout}\nexit status {done.returncode}"
         return done.stdout
 
     def _serve(self, command: str, shown: str) -> None:

@@ -63,3 +63,5 @@ def test_only_ids_times_and_addresses_may_differ():
     for right, wrong in {"lag 1": "lag 0", "stored": "lost", "127.0.0.1": "127.0.0.2"}.items():
         assert not matches(shown, printed.replace(right, wrong))
     assert not matches(shown, printed + "an error\n")
+    assert matches("n0 leader\nn1 follower", "n0 follower\nn1 leader")
+    assert not matches("n0 leader\nn1 follower", "n0 follower\nn1 follower")

@@ -20,26 +20,26 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
 ANSWERS = {
-    "is delivery exactly-once?": "guarantees",
-    "how do I monitor lag?": "monitoring",
-    "when does it fsync?": "guarantees",
-    "how do I migrate?": "migration",
-    "how do I install it?": "getting-started",
-    "can I lose messages?": "guarantees",
-    "are messages ordered?": "guarantees",
-    "how do I delay a message?": "sending",
-    "how do I retry a failed message?": "retries",
-    "how do I replay messages?": "consuming",
-    "how long are messages kept?": "retention",
-    "what is the maximum message size?": "limits",
-    "how do I enable TLS?": "security",
-    "how do I set up authentication?": "security",
-    "how do I back up my data?": "backup",
-    "can I upgrade without downtime?": "upgrade",
-    "how do I add a node?": "operations",
-    "is there backpressure?": "consuming",
-    "are duplicates deduplicated?": "guarantees",
-    "how fast is failover?": "guarantees",
+    "is delivery exactly-once?": "reference/guarantees",
+    "how do I monitor lag?": "reference/monitoring",
+    "when does it fsync?": "reference/guarantees",
+    "how do I migrate?": "reference/migration",
+    "how do I install it?": "reference/install",
+    "can I lose messages?": "reference/guarantees",
+    "are messages ordered?": "guide/messages",
+    "how do I delay a message?": "reference/sending",
+    "how do I retry a failed message?": "reference/retries",
+    "how do I replay messages?": "reference/consuming",
+    "how long are messages kept?": "reference/retention",
+    "what is the maximum message size?": "reference/limits",
+    "how do I enable TLS?": "reference/security",
+    "how do I set up authentication?": "reference/security",
+    "how do I back up my data?": "reference/backup",
+    "can I upgrade without downtime?": "reference/upgrade",
+    "how do I add a node?": "reference/operations",
+    "is there backpressure?": "reference/consuming",
+    "are duplicates deduplicated?": "reference/guarantees",
+    "how fast is failover?": "reference/guarantees",
 }
 """Each question, and the page that answers it."""
 
@@ -86,13 +86,13 @@ def browse(site: Path, profile: Path) -> Iterator[chromium.Browser]:
 
 
 def test_the_first_page_is_the_readme(site: Path) -> None:
-    assert "CommitLog" in (site / "index.html").read_text(encoding="utf-8")
+    assert "job queue" in (site / "index.html").read_text(encoding="utf-8")
 
 
 def test_the_first_search_result_answers_the_question(site: Path, tmp_path: Path) -> None:
     try:
         with browse(site, tmp_path) as browser:
-            found = {question: browser.run(SEARCH, question)[0].partition("/")[0] for question in ANSWERS}
+            found = {question: browser.run(SEARCH, question)[0].partition("/#")[0].rstrip("/") for question in ANSWERS}
     except chromium.Unavailable as error:
         pytest.skip(str(error))
     assert found == ANSWERS

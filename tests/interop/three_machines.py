@@ -22,7 +22,7 @@ from trimq.testing.namespaces import enter, open_namespaces
 
 INIT = "trimq init 10.0.0.1 10.0.0.2 10.0.0.3"
 STARTS = [f"trimq node trimq-cluster/10.0.0.{number}" for number in (1, 2, 3)]
-MONITOR = "prometheus --config.file=trimq-cluster/prometheus/prometheus.yml"
+MONITOR = Block("guide/cluster", "prometheus")
 LOG_IN = ". trimq-cluster/admin.env"
 RENEW = Block("reference/deployment", "trimq certs")
 
@@ -90,7 +90,7 @@ def main(programs: Path, home: Path) -> None:
             shutil.copytree(home / own, home / name / own)
         nodes = [start_node(number) for number in range(3)]
         private = ["--web.listen-address=127.0.0.1:9090", f"--storage.tsdb.path={home}/tsdb"]
-        start([*shlex.split(MONITOR), *private], home, "prometheus")
+        start([*shlex.split(MONITOR.text), *private], home, "prometheus")
         until(lambda: ready_lines() == 3, "three ready brokers")
         print(f"three brokers ready {time.monotonic() - begin:.1f} s after `trimq init` began")
         until(lambda: shell(LOG_IN, "trimq doctor").returncode == 0, "a cluster without findings")

@@ -166,7 +166,7 @@ class AccountAdmin(AdminBase):
 
             from trimq.admin.accounts import rights_of
 
-            await mq.admin.create_account("root", admin=True)
+            root_secret = await mq.admin.create_account("root", admin=True)  # save it: nobody else is an admin
             secret = await mq.admin.create_account("shop", rights=rights_of(send=["orders"]))
 
         The first account must be an admin, and enables authentication. A client that has no credentials then logs in as

@@ -116,8 +116,7 @@ class JobAdmin(DeadLetterAdmin):
 
         For example:
 
-            page = await mq.admin.jobs("shop-bill", "dead")
-            for status in page.jobs:
+            for status in await mq.admin.find_jobs("shop-bill", "order-43"):
                 await mq.admin.retry_job("shop-bill", status.id)
         """
         query = self._query(topic, group)

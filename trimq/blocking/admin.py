@@ -620,8 +620,7 @@ class Admin:
 
         For example:
 
-            page = mq.admin.jobs("shop-bill", "dead")
-            for status in page.jobs:
+            for status in mq.admin.find_jobs("shop-bill", "order-43"):
                 mq.admin.retry_job("shop-bill", status.id)
         """
         return self._portal.call(partial(self._inner.retry_job, topic, id, group=group, again=again), timeout)
@@ -1005,7 +1004,7 @@ class Admin:
 
             from trimq.admin.accounts import rights_of
 
-            mq.admin.create_account("root", admin=True)
+            root_secret = mq.admin.create_account("root", admin=True)  # save it: nobody else is an admin
             secret = mq.admin.create_account("shop", rights=rights_of(send=["orders"]))
 
         The first account must be an admin, and enables authentication. A client that has no credentials then logs in as

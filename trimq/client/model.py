@@ -377,7 +377,8 @@ class Sql:
     For example:
 
         await mq.send("orders", {"id": 42, "amount": 30}, properties={"country": "PT"})
-        async with mq.subscribe("orders", group="billing", filter=trimq.Sql("country IN ('PT', 'ES')")) as orders:
+        iberian = trimq.Sql("country IN ('PT', 'ES')")
+        async with mq.subscribe("orders", group="iberia", filter=iberian, start=trimq.Start.FIRST) as orders:
             await orders.run(handle)
     """
 

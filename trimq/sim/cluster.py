@@ -548,6 +548,8 @@ class Simulation:
                 await sim.deliver([trimq.Message.of("orders", "30", keys=["42"])], bill)
                 assert billed == {"42": 30}
 
+        `handler` gets a `trimq.Received`; to test a task, pass a function that calls it.
+
         Returns when every message has been handled and acknowledged. At least one message is handled to completion
         *twice*.
 

@@ -23,8 +23,8 @@ injected: Any = _Injected()  # Any: it is the default for a parameter of any typ
 
 For example:
 
-    @app.task
-    async def save(order_id: int, db: sqlite3.Connection = injected) -> None:
+    @app.task(concurrency=1)
+    def save(order_id: int, db: sqlite3.Connection = injected) -> None:
         with db:
             db.execute("insert or ignore into orders values (?)", [order_id])
 """

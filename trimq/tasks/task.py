@@ -317,7 +317,7 @@ class Job(_JobBase, Generic[R]):
         For example:
 
             job = await bill.options(delay=timedelta(days=1)).send(42, Decimal("9.90"))
-            assert await job.cancel()
+            was_cancelled = await job.cancel()
         """
         return await self._task.host._with_client(partial(self._task.cancel, self.id))
 

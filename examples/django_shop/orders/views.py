@@ -12,7 +12,7 @@ from trimq import outbox
 OrderForm = modelform_factory(Order, fields=["item", "cents"])
 
 
-@csrf_exempt  # only so that curl can call it
+@csrf_exempt  # for curl; remove it from a real shop
 @require_POST
 def place(request):
     form = OrderForm(request.POST)

@@ -140,6 +140,8 @@ def _print_job(job: JobStatus) -> None:
     )
     if job.error is not None:
         echo()
+        if job.state == "done":
+            echo("earlier failures:")
         rows = [[each.attempt, _ago(each.at), each.worker, str(each)] for each in job.failures]
         print_table(["attempt", "failed", "worker", "error"], rows, clip=True)
         if job.error.traceback:
