@@ -340,6 +340,13 @@ async def test_a_faulty_tier_is_reported_until_it_works_again(autojump_clock: ob
         await reported("has 1 unreadable object", "InvalidObjectState", "trimq_tier_damaged_objects")
 
 
+async def test_a_name_server_that_is_down_is_not_reported_again_for_each_broker() -> None:
+    problems = "10.0.0.1:9876: cannot connect: Connection refused; 10.0.0.2:9876: refused"
+    machines = [Machine("n0", "broker-a", {"registrationProblems": problems})]
+    assert [each.seen for each in of_machines(machines, {"10.0.0.1:9876"})] == ["10.0.0.2:9876: refused"]
+    assert not list(of_machines(machines, {"10.0.0.1:9876", "10.0.0.2:9876"}))
+
+
 async def test_a_name_server_that_a_broker_cannot_reach_is_reported(autojump_clock: object) -> None:
     world = Machines()
     async with single(world) as here:

@@ -59,6 +59,9 @@ __all__ = [
 MOVE_S = 1.0
 """Longer than a logical queue is without an owner while it moves."""
 
+_Tables = dict[str, ClusterInfo | TrimqError]
+"""What each name server has responded."""
+
 
 async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Finding]:
     """Return the findings of a check, or a single `unknown` finding if the check fails."""
@@ -89,7 +92,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         if not any(refused):
             raise
         return [replace(each, state="unknown") for each in refused if each is not None]
-    found, name_servers = await _of_name_servers(session, info)
+    found, tables = await _of_name_servers(session, info)
+    name_servers = [address for address, table in tables.items() if isinstance(table, ClusterInfo)]
     found += map(_down, info.missing.values())
     brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
     if not brokers:
@@ -100,7 +104,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         ]
     groups = await in_parallel(brokers, partial(statuses, session))
     found += [finding for group in groups for finding in of_group(group)]
-    found += await of_hosts(session, groups, clock)
+    found += await of_hosts(session, groups, clock, silent=tables.keys() - name_servers)
     leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.is_apache}
     if leaders:
         found += await _checked("consumer groups", of_consumer_groups(session, clock, leaders))
@@ -150,24 +154,22 @@ def _lost_log(name: str) -> Finding:
     )
 
 
-async def _of_name_servers(session: Session, first: ClusterInfo) -> tuple[list[Finding], list[str]]:
-    """Check that the name servers agree, since clients may pick any. Also return those that respond."""
+async def _of_name_servers(session: Session, first: ClusterInfo) -> tuple[list[Finding], _Tables]:
+    """Check that the name servers agree, since clients may pick any. Also return their tables."""
 
-    async def check() -> tuple[list[Finding], list[str]]:
+    async def check() -> tuple[list[Finding], _Tables]:
         tables = await session.cluster_at_each()
         found = [finding for address in tables for finding in _of_name_server(address, tables, first)]
-        return found, [address for address, table in tables.items() if isinstance(table, ClusterInfo)]
+        return found, tables
 
-    found, responding = await check()
+    found, tables = await check()
     if any("has no leader for" in finding.what for finding in found):
         await anyio.sleep(MOVE_S)  # a new leader registers with one after the other
         return await check()
-    return found, responding
+    return found, tables
 
 
-def _of_name_server(
-    address: str, tables: Mapping[str, ClusterInfo | TrimqError], first: ClusterInfo
-) -> Iterator[Finding]:
+def _of_name_server(address: str, tables: _Tables, first: ClusterInfo) -> Iterator[Finding]:
     table = tables[address]
     if isinstance(table, TrimqError):
         advice = (

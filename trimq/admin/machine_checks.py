@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from shlex import quote
@@ -60,7 +60,11 @@ class Machine:
     """The command that takes leadership off it for good, if it leads and the others can do without it."""
 
 
-async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
+async def of_hosts(
+    session: Session, groups: Sequence[GroupReport], clock: Clock, silent: Collection[str]
+) -> list[Finding]:
+    """Return the findings for the replicas' machines. `silent` are the name servers that are reported as down."""
+
     async def invoke(place: tuple[GroupReport, str, str]) -> Machine | Finding:
         report, node, address = place
         group, host = report.name, host_of(address)
@@ -95,7 +99,7 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
         results = await in_parallel(places, invoke)
     machines = [each for each in results if isinstance(each, Machine)]
     failures = [each for each in results if isinstance(each, Finding)]
-    return [*failures, *_of_links(places, results), *of_machines(machines)]
+    return [*failures, *_of_links(places, results), *of_machines(machines, silent)]
 
 
 def _of_links(
@@ -134,7 +138,7 @@ def _hand_over(groups: Sequence[GroupReport], group: GroupReport, node: str, nam
     return f"trimq machine maintenance {quote(name)}" if group.leader == node and may_leave else ""
 
 
-def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
+def of_machines(machines: Sequence[Machine], silent: Collection[str] = ()) -> Iterator[Finding]:
     """Yield the findings in the statistics of these replicas."""
     set_clock = (
         "synchronize its clock with NTP (check chronyc tracking); delays, retention and consumer start times depend "
@@ -154,7 +158,8 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 f"{machine.figures.get('divergedFiles', '')}",
                 f"on that machine, run trimq broker diverged resend FILE -b {machine.group}, then delete the file",
             )
-        if problems := machine.figures.get("registrationProblems"):
+        by_name_server = machine.figures.get("registrationProblems", "").split("; ")
+        if problems := "; ".join(each for each in by_name_server if each.partition(": ")[0] not in silent):
             unregistered.setdefault(problems, []).append(machine.name)
         if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
             yield Finding(
