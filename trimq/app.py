@@ -624,10 +624,9 @@ class App:
                 consumer._leases.is_supervised = True
             try:
                 await consumer.run(handler, concurrency=concurrency)
-                if isinstance(consumer, PushConsumer):  # its queues must not wait for the jobs of other groups
-                    await consumer._leave()
             finally:
                 done.set()
+                await _leave_together([consumer])  # its messages must not wait for the jobs of other groups
 
         async with open_background() as tasks:
             for consumer, done in zip(consumers, idle, strict=True):

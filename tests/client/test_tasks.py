@@ -880,6 +880,39 @@ async def test_a_stopping_worker_hands_over_its_queues_while_a_long_job_runs(clu
         assert sorted(seen) == list("01234567")
 
 
+@pytest.mark.parametrize("options", [{"pop": True}, {"pop": True, "ordered": "key"}, {}, {"ordered": True}], ids=str)
+def test_what_a_stop_cancels_does_not_wait_for_a_job_that_it_cannot_cancel(options):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        attempts, workers = [], [App(cluster.connect) for _ in range(2)]
+        for app in workers:
+
+            @app.on("t", group="g", start=Start.FIRST, retry=RetryPolicy(max_attempts=1), **options)
+            async def handle(message: Received) -> None:
+                attempts.append(message.attempt)
+                await trio.sleep(20)
+
+        @workers[0].task
+        async def report() -> None:
+            with trio.CancelScope(shield=True):  # like a plain def
+                await trio.sleep(300)
+
+        async def run_briefly():
+            async with workers[0].open():
+                await report.send()
+                await mq.send("t", "text")
+                await trio.sleep(5)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_briefly)
+            await trio.sleep(15)
+            async with workers[1].open():
+                await trio.sleep(30)
+                assert attempts == [1, 1]
+
+    scenario()
+
+
 class Customer(pydantic.BaseModel):
     age: int = pydantic.Field(ge=0)
 
