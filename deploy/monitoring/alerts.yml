@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.replica }} ({{ $labels.node_id }}) is {{ $value }} s off: check NTP."
       - alert: TrimqLeadersChange
-        expr: max by (cluster, node_id) (changes(trimq_term[15m])) > 3
+        expr: changes(max by (cluster, node_id) (trimq_term)[15m:15s]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} had {{ $value }} elections in 15 minutes: check for stalls and network faults."
@@ -125,11 +125,13 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} is rejecting sends: see the clients' logs for the reason."
       - alert: TrimqDiskFills
-        expr: trimq_disk_free_bytes / (trimq_disk_free_bytes + rocketmq_storage_size_bytes) < 0.1
+        expr: trimq_disk_free_bytes / (trimq_disk_free_bytes + rocketmq_storage_size_bytes) < 0.2
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "Less than 10% of the disk of {{ $labels.replica }} ({{ $labels.node_id }}) is free."
+          summary: >-
+            The disk of {{ $labels.replica }} ({{ $labels.node_id }}) is over 80% full. By default, unread messages are
+            deleted from 85%.
       - alert: TrimqConsumersLate
         expr: >-
           max by (cluster, consumer_group, topic)

@@ -295,6 +295,15 @@ async def _(p):
     await p.follow("admin addWritePerm -b broker-a")
 
 
+@fault("a disk is about to lose unread messages", "the disk of n1 .* is nearly full", {"TrimqDiskFills"})
+async def _(p):
+    free, total = await p.disk(1).space()
+    p.disk(1).capacity = int((total - free) / 0.82)
+    yield
+    p.advises("free disk space")
+    p.disk(1).capacity = total
+
+
 @fault("a disk is full", "the disk of n1 .* is nearly full", {"TrimqDiskFills"})
 async def _(p):
     free, total = await p.disk(1).space()

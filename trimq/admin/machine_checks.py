@@ -39,7 +39,8 @@ KEPT_SHARE = 0.1
 """Unfinished messages are blamed for a full disk if they take more of the log than this."""
 RECONNECT_S = 2.0
 """Longer than a replica that has just started needs to reach all others."""
-FULL = 0.9
+FULL = 0.8
+"""Below the usage from which a broker deletes messages early, by default."""
 RENEW_MS = 30 * 86_400_000
 """A certificate is reported this long before it expires. The alert uses the same period."""
 
