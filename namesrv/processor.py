@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from msgspec import structs
 
@@ -39,7 +39,7 @@ from namesrv.route_info import (
 )
 from namesrv.topic_kinds import KindsPoll, TopicKindTable
 from trimq.errors import ProtocolError
-from trimq.message.keys import KEYED_S, pins_keys, takes_keys
+from trimq.message.keys import KEYED_S, keys_wait, takes_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.permissions import PERM_WRITE
 from trimq.remoting.listening import host_of, is_local, remote_advice
@@ -199,20 +199,18 @@ def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTa
 
 
 def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQueues]:
-    """Return the queues that have left a topic's route, but still have their order keys.
-
-    The keys of a compacted topic stay for as long as the replica group is down, or a tombstone would miss its value.
-    """
+    """Return the queues that have left a topic's route, but not its key map, each with the time that its keys wait."""
+    running = table.route(topic)
+    is_pinned = running is not None and any(keys_wait(queues.sys_flag) for _, queues in running.queues)
     found = []
     for group in (*table.missing(topic), *table.retired(topic)):
-        running = table.route(topic)
-        is_pinned = running is not None and any(pins_keys(queues.sys_flag) for _, queues in running.queues)
-        queues, left_ms = group.topics.get(topic), round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000)
-        if queues is not None and group.wiped:
-            queues = replace(queues, perm=queues.perm & ~PERM_WRITE)
-        if left_ms > 0 and (queues is None or (queues.write_queues and takes_keys(queues.perm, queues.sys_flag))):
-            count = 0 if queues is None else queues.write_queues
-            found.append(MissingQueues(brokerName=group.name, writeQueueNums=count, waitMs=left_ms))
+        wait_ms = max(0, round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000))
+        queues = group.topics.get(topic)
+        if queues is None:
+            if wait_ms:
+                found.append(MissingQueues(brokerName=group.name, writeQueueNums=0, waitMs=wait_ms))
+        elif queues.write_queues and takes_keys(queues.perm & ~(PERM_WRITE if group.wiped else 0), queues.sys_flag):
+            found.append(MissingQueues(brokerName=group.name, writeQueueNums=queues.write_queues, waitMs=wait_ms))
     return found
 
 
@@ -606,8 +604,13 @@ class Processor:
             body = self._routes[topic, logical] = route(found, order, as_plain=None if logical else self.table)
         if header.logical and (self.table.missing(topic) or self.table.retired(topic)):
             absent = [group.name for group in self.table.missing(topic)] or UNSET
-            missing = _missing_queues(self.table, topic, request.now) or UNSET
-            body = structs.replace(TopicRouteData.from_json(body), missingQueues=missing, downGroups=absent).to_json()
+            missing = _missing_queues(self.table, topic, request.now)
+            body = structs.replace(
+                TopicRouteData.from_json(body),
+                downGroups=absent,
+                missingQueues=[each for each in missing if each.waitMs] or UNSET,
+                vacatedQueues=[each for each in missing if not each.waitMs] or UNSET,
+            ).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: NamesrvRequest) -> bytes:

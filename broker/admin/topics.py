@@ -57,6 +57,7 @@ from trimq.wire.body.topic_config import (
     KEEP_FOR_GROUP,
     KEEP_TIME,
     KEEP_UNTIL_DONE,
+    STRICT_ORDER,
     CreateTopicList,
     TopicConfig,
     TopicConfigTable,
@@ -105,6 +106,7 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     KEEP_BYTES: (),
     KEEP_UNTIL_DONE: ("true",),
     KEEP_FOR_GROUP: (),
+    STRICT_ORDER: ("true",),
     EXPIRATION: (),
     WINDOW: (),
 }

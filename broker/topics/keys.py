@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 from zlib import crc32
 
@@ -21,10 +21,12 @@ from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.errors import keys_are_unplaced
-from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, takes_keys
+from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, STRICT_FLAG, pick_by_key, place_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import TopicRouteData
+from trimq.wire.body.topic_config import STRICT_ORDER
+from trimq.wire.key_map import KeyMap
 
 __all__ = [
     "KeyRouter",
@@ -75,7 +77,9 @@ def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
 
 def route_flags(tables: Tables, topic: Topic) -> int:
     """Return the system flags for a topic's route, from which producers derive how keys map to queues."""
-    flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG)
+    flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG | STRICT_FLAG)
+    if STRICT_ORDER in topic.attributes:
+        flags |= STRICT_FLAG
     if topic.compacted:
         flags |= COMPACTED_FLAG | (OLD_KEYS_FLAG if is_old_topic(tables, topic) else 0)
     return flags
@@ -100,13 +104,11 @@ class _Placement:
     """The topic in this replica group. Any update, even to equal values, may accompany a change in other groups."""
     requested: float = -math.inf
     learned: float = -math.inf
-    groups: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """Replica group → its writable queue count, and when it disappeared from the route (infinity if present)."""
+    keys: KeyMap = field(default_factory=KeyMap)
     queues: Sequence[tuple[str, int]] = ()
-    """The sorted candidate queues, valid while this replica group has `own` queues."""
+    """The queues of the key map, valid while this replica group has `own` queues."""
+    substitutes: Sequence[tuple[str, int]] = ()
     own: int | None = None
-    unknown: tuple[str, ...] = ()
-    """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
 
 
 class KeyRouter:
@@ -123,7 +125,7 @@ class KeyRouter:
         """Return whether `learn` must be called before `choose`."""
         placement = self._placements.get(name)
         outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local is not self._local(name)
-        return (outdated or bool(placement and placement.unknown)) and self._uses_route(name)
+        return (outdated or bool(placement and placement.keys.unknown)) and self._uses_route(name)
 
     def _local(self, name: str) -> Topic | None:
         return self._tables.topics.get(name.encode())
@@ -140,30 +142,13 @@ class KeyRouter:
         return not isinstance(self._tables.topics.get(name.encode()), LogicalTopic)
 
     def learn(self, name: str, route: TopicRouteData, now: float) -> None:
-        """Cache a fetched route.
-
-        As with trimq's producers, a replica group that has disappeared from the route keeps its keys for `KEYED_S`.
-        """
-        if (known := self._placements.get(name)) is not None and now - known.learned >= REMEMBERED_S:
-            known.groups = {group: row for group, row in known.groups.items() if row[1] < math.inf}
+        """Cache a fetched route."""
+        known = self._placements.get(name) or _Placement()
+        is_current = now - known.learned < REMEMBERED_S or bool(known.keys.awaited)
         placement = self._placement(name, now)
         tid = 0 if placement.local is None else placement.local.tid
-        if placement.tid not in (0, tid):
-            placement.groups = {}  # the topic was deleted
-        placement.tid = tid
-        there = {
-            each.brokerName: each.writeQueueNums if takes_keys(each.perm, each.topicSysFlag) else 0
-            for each in route.queueDatas
-        }
-        missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
-        if placement.unknown or not placement.groups:
-            placement.unknown = tuple(down.brokerName for down in route.missingQueues or () if not down.writeQueueNums)
-        for down in route.missingQueues or ():
-            if count := down.writeQueueNums or missing.get(down.brokerName, (0,))[0]:  # a restarted name server has 0
-                missing[down.brokerName] = count, now + down.waitMs / 1000 - KEYED_S
-        placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
-        placement.groups |= {group: (count, math.inf) for group, count in there.items()}
-        placement.own = None
+        before = placement.keys if is_current and placement.tid in (0, tid) else KeyMap()
+        placement.keys, placement.tid, placement.own = KeyMap.of(route, now).after(before, now), tid, None
 
     def learn_unknown(self, name: str, template: TopicRouteData, now: float) -> None:
         """Record that no replica group has the topic.
@@ -176,9 +161,9 @@ class KeyRouter:
         creators = sorted(
             (each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & PERM_WRITE
         )
-        if creators and not (placement.groups or placement.tid or unknown):
+        if creators and not (placement.keys.shares or placement.tid or unknown):
             group, count = pick_by_key(creators, name)
-            placement.groups[group] = min(count, self._queues_of_new), math.inf
+            placement.keys = KeyMap({group: min(count, self._queues_of_new)})
 
     def keep(self, name: str, now: float) -> bool:
         """Keep using the cached route when no name server responds. Return False if there is none."""
@@ -201,18 +186,18 @@ class KeyRouter:
         if isinstance(topic, LogicalTopic):
             return self._name, pick_by_key(range(topic.write_count), key)  # sends are forwarded to the queue's owner
         placement = self._placements.get(name) or _Placement()
-        if placement.unknown:
-            raise keys_are_unplaced(name, *placement.unknown)
+        if placement.keys.unknown:
+            raise keys_are_unplaced(name, *placement.keys.unknown)
         # Prefer the local queue count, because the route lags behind local changes.
         own = None if topic is None else topic.write_count if self._takes_keys(topic) else 0
         if own is None or own != placement.own:
-            counts = {group: count for group, (count, _) in placement.groups.items()}
-            counts |= {} if own is None else {self._name: own}
-            placement.queues = [(group, number) for group, count in sorted(counts.items()) for number in range(count)]
-            placement.own = own
+            keys = placement.keys
+            if own is not None:
+                keys = replace(keys, shares={**keys.shares, self._name: own}, vacated=keys.vacated - {self._name})
+            placement.queues, placement.substitutes, placement.own = keys.queues(), keys.substitutes(), own
         if not placement.queues:
             return self._name, pick_by_key(range(self._local_count(topic)), key)
-        return pick_by_key(placement.queues, key)
+        return place_key(placement.queues, placement.substitutes, key)
 
     def _takes_keys(self, topic: Topic) -> bool:
         return takes_keys(topic.perm, route_flags(self._tables, topic))

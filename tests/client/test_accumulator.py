@@ -204,7 +204,7 @@ def test_unpinned_messages_can_be_taken_out() -> None:
     free = slot(1)
     accumulator.put(bound)
     accumulator.put(free)
-    assert accumulator.take_unpinned() == [free]
+    assert accumulator.take(lambda slot: not slot.pinned) == [free]
     assert accumulator.waiting == 1
 
 

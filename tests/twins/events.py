@@ -18,6 +18,7 @@ from tests.twins.stage import Stage
 from trimq import Message, Queue
 from trimq.backup.restore import restore
 from trimq.backup.save import save
+from trimq.errors import BadRequest
 from trimq.sim.deterministic import THREADS_IN_PLACE
 
 EVENTS: dict[type[Event], float] = {}
@@ -357,10 +358,17 @@ class AddQueues(TopicEvent):
 
     async def run(self, stage: Stage, occurrence: Occurrence) -> None:
         occurrence.topic = stage.program.topic(self.service)
+        is_strict = stage.program.service(self.service).mode == "ordered task"
+
+        async def add() -> None:
+            try:
+                await stage.operator.mq.admin.update_topic(occurrence.topic, queues=self.QUEUES)
+            except BadRequest as error:
+                if not (is_strict and "has unfinished messages" in error.message):
+                    raise
+
         if await stage.operator.command("the topics", partial(stage.operator.has_topic, occurrence.topic)):
-            await stage.operator.command(
-                "more queues", partial(stage.operator.mq.admin.update_topic, occurrence.topic, queues=self.QUEUES)
-            )
+            await stage.operator.command("more queues", add)
 
 
 @event(weight=3)

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from broker.consuming.recovered_ends import RETURN_S
 from tests.twins import actions, events
-from tests.twins.case import FAILURES, KEYS, ROUTES_SETTLE_S, WORK, Case
+from tests.twins.case import FAILURES, KEYS, KEYS_MOVE_AFTER_S, ROUTES_SETTLE_S, WORK, Case
 from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
 from tests.twins.trouble import CALM_WAIT_MAX_S
 
@@ -133,23 +133,17 @@ def send_creates_a_second_copy_after_a_name_servers_restart(case: Case) -> bool:
 
 
 @known("directory", KEYS)
-def waiting_send_is_overtaken(case: Case) -> object:
-    return case.has_changed_queue and case.next_job.stored < case.job.stored and case.groups_that_lost_their_keys()
-
-
-@known("directory", KEYS)
-def outage_moves_the_keys_of_other_groups(case: Case) -> object:
-    down = case.groups_that_lost_their_keys()
-    return case.has_changed_queue and down and not {case.job.queue.group, case.next_job.queue.group} & down
-
-
-@known("directory", KEYS)
-def outage_moves_the_keys_of_an_ordered_task(case: Case) -> object:
-    return case.has_changed_queue and case.job.service.is_task and case.groups_that_lost_their_keys()
+def restarted_name_server_moves_the_keys_of_other_groups(case: Case) -> object:
+    """It does not know the queues of the replica group that is down, so they leave the key map after a minute."""
+    restarts = case.happened(events.RestartNameServers)
+    outages = case.long_outages(KEYS_MOVE_AFTER_S, within_s=ROUTES_SETTLE_S)
+    was_forgotten = any(each.overlaps(restart.start, restart.end) for each in outages for restart in restarts)
+    return case.has_changed_queue and not case.job.service.is_task and was_forgotten
 
 
 @known("directory", ("overtaken",))
 def new_queues_reorder_an_ordered_task(case: Case) -> object:
+    """A running sender keeps the old queues until its next route."""
     return case.has_changed_queue and case.job.service.is_task and case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
 
 
@@ -157,17 +151,6 @@ def new_queues_reorder_an_ordered_task(case: Case) -> object:
 def key_goes_back_and_forth_after_new_queues(case: Case) -> object:
     changes = case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
     return case.has_changed_queue and any(moves_of_the_key(case, each) > 1 for each in changes)
-
-
-@known("directory", ("moved key",))
-def outage_delays_a_keys_move_to_new_queues(case: Case) -> bool:
-    """The producer's 60 s begin when it sees the queues."""
-    changes = case.happened(events.AddQueues)
-    outages = case.long_outages(within_s=ROUTES_SETTLE_S)
-    was_hidden = any(
-        each.overlaps(change.start, change.end + ROUTES_SETTLE_S) for each in outages for change in changes
-    )
-    return was_hidden and case.has_changed_queue and not any(moves_of_the_key(case, each) for each in changes)
 
 
 # One position

@@ -64,28 +64,36 @@ EXAMPLES = {
         Wait(3),
         Send(count=8, keys=0, sender="new"),
     ),
-    "waiting send is overtaken": program(
-        TWO, POP_BY_KEY, Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)
-    ),
-    "outage moves the keys of other groups": program(
-        THREE, POP_BY_KEY, Send(count=8), Wait(), Outage(seconds=100), Wait(65), Send(count=8, sender="new")
-    ),
-    "outage moves the keys of an ordered task": program(
-        TWO, ORDERED_TASK, Send(count=8), Wait(), Outage(seconds=100), Wait(65), Send(count=8, sender="new")
+    "restarted name server moves the keys of other groups": program(
+        THREE,
+        POP_BY_KEY,
+        Send(count=8),
+        Wait(),
+        Outage(seconds=100),
+        Wait(),
+        RestartNameServers(),
+        Wait(65),
+        Send(count=8, sender="new"),
     ),
     "new queues reorder an ordered task": program(
-        ONE, ORDERED_TASK, Send(count=8, takes_s=12), AddQueues(after_s=0.5), Wait(), Send(count=8, sender="new")
-    ),
-    "key goes back and forth after new queues": program(
-        ONE, POP_BY_KEY, Send(count=8), AddQueues(after_s=0.5), Wait(), Send(count=8, idempotent=True), Send(count=8)
-    ),
-    "outage delays a keys move to new queues": program(
         ONE,
-        POP_BY_KEY,
-        Send(count=40, keys=3, sender="patient", apart_s=4),
+        ORDERED_TASK,
+        Send(count=8),
+        Wait(40),
         AddQueues(after_s=0.5),
         Wait(),
-        Outage(seconds=40),
+        Send(count=8, takes_s=12),
+        Send(count=8, sender="new"),
+    ),
+    "key goes back and forth after new queues": program(
+        ONE,
+        POP_BY_KEY,
+        Send(count=8),
+        Wait(40),
+        AddQueues(after_s=0.5),
+        Wait(),
+        Send(count=8, sender="new"),
+        Send(count=8),
     ),
     "slow handler stops its queue at a rebalance": program(
         ONE, PUSH, Send(count=8, takes_s=100), AddWorker(after_s=0.5), Wait(3), Send(count=8)

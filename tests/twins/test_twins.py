@@ -47,6 +47,22 @@ REGRESSIONS = {
         (Service("push", "logical"),),
         (Send(count=8, delay_s=5, idempotent=True), Wait(), MoveQueue(to=1)),
     ),
+    "a key that moves passes no waiting send": Program(
+        Layout(groups=2),
+        (Service("pop by key"),),
+        (Outage(seconds=100), Send(count=20, keys=3, sender="patient", apart_s=4), Wait(65)),
+    ),
+    "an outage moves no key of another group, and none of an ordered task": Program(
+        Layout(groups=3),
+        (Service("pop by key"), Service("ordered task")),
+        (
+            *(Send(service, count=8) for service in (0, 1)),
+            Wait(),
+            Outage(seconds=100),
+            Wait(65),
+            *(Send(service, count=8, sender="new") for service in (0, 1)),
+        ),
+    ),
     "a redrive does not take a former master's silence for the end": Program(
         Layout("sync", groups=2),
         (Service("pop", "created", from_first=True, in_app=False),),

@@ -63,6 +63,8 @@ async def new_topic(
         raise BadRequest(f"{topic} has logical queues", advice="move them with trimq topic spread")
     if holders and info.compacted:
         raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
+    if holders and broker:
+        await admin._check_keys_may_move(topic, {broker: queues})
     active = [] if broker else await not_drained(admin.session, known)
     return await put_in(active if 0 < len(active) < len(known) else [])
 

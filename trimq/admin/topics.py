@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
 from trimq.admin.session import Changes, Outcome, Session, all_groups, in_parallel, leader_of, leaders, optional, strict
+from trimq.admin.strict_order import check_keys_may_move
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
@@ -250,6 +251,7 @@ class TopicAdmin(AdminBase):
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(groups or known))
+        await self._check_keys_may_move(name, dict.fromkeys(chosen, queues))
         attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted, until_done=until_done)
         header = CreateTopicHeader(
             topic=name,
@@ -269,6 +271,9 @@ class TopicAdmin(AdminBase):
         for group in sorted(chosen, key=lambda group: group not in holders):
             await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
         return Topic(name, dict.fromkeys(chosen, queues))
+
+    async def _check_keys_may_move(self, name: str, shares: Mapping[str, int]) -> None:
+        await check_keys_may_move(self._instance, name, shares, self.topic_readers)
 
     async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
         """Raise `BadRequest` if the topic has another kind in these replica groups. Brokers miss a plain one."""
@@ -467,11 +472,12 @@ class TopicAdmin(AdminBase):
                 await self.session.apply(put, {group: targets[group] for group in sorted(holders)})
         return await self.session.apply(put, targets)
 
-    async def extend_topic(self, name: str, groups: Sequence[str] = ()) -> list[Outcome]:
+    async def extend_topic(self, name: str, groups: Sequence[str] = (), *, force: bool = False) -> list[Outcome]:
         """Add a topic to these replica groups, by default to all of its cluster that are not drained.
 
         They get the queue counts, permission and attributes that it has in its first replica group that is not drained.
         Order keys then map to different queues. Those that have the topic are left unchanged, and have no outcome.
+        `force` is as for `update_topic`.
         """
         info = await self.topic_info(name)
         if info.logical_queues:
@@ -495,6 +501,8 @@ class TopicAdmin(AdminBase):
         if drained := sorted(set(lacking).difference(await not_drained(self.session, lacking))):
             raise BadRequest(f"{', '.join(drained)} is drained", advice="choose another replica group")
         settings = info.brokers[model]
+        if not force:
+            await self._check_keys_may_move(name, dict.fromkeys(lacking, settings.write_queues))
         return await self.put_topic(
             name,
             read_queues=settings.read_queues,
@@ -513,6 +521,7 @@ class TopicAdmin(AdminBase):
         write_queues: int | None = None,
         perm: int | None = None,
         attributes: str = "",
+        force: bool = False,
         cluster: str | None = None,
         broker: str | None = None,
     ) -> list[Outcome]:
@@ -520,7 +529,8 @@ class TopicAdmin(AdminBase):
 
             await mq.admin.update_topic("orders", queues=16)
 
-        Lowering `write_queues` first lets consumers drain the other queues before they are removed.
+        Lowering `write_queues` first lets consumers drain the other queues before they are removed. A topic with
+        strict order gets other queues only when all its messages are finished, or with `force`.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
         unset = defaultdict(lambda: "off", {WINDOW: f"{WINDOW_DEFAULT_MS // 60_000}m"})
@@ -549,6 +559,8 @@ class TopicAdmin(AdminBase):
             routed = {each.brokerName for each in route.queueDatas}
             # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
+        if (writable := write_queues or queues) and not force:
+            await self._check_keys_may_move(name, dict.fromkeys(targets, writable))
         return await self.session.apply(update, targets)
 
     async def set_retention(

@@ -198,13 +198,16 @@ class Admin:
             timeout,
         )
 
-    def extend_topic(self, name: str, groups: Sequence[str] = (), *, timeout: float | None = None) -> list[Outcome]:
+    def extend_topic(
+        self, name: str, groups: Sequence[str] = (), *, force: bool = False, timeout: float | None = None
+    ) -> list[Outcome]:
         """Add a topic to these replica groups, by default to all of its cluster that are not drained.
 
         They get the queue counts, permission and attributes that it has in its first replica group that is not drained.
         Order keys then map to different queues. Those that have the topic are left unchanged, and have no outcome.
+        `force` is as for `update_topic`.
         """
-        return self._portal.call(partial(self._inner.extend_topic, name, groups), timeout)
+        return self._portal.call(partial(self._inner.extend_topic, name, groups, force=force), timeout)
 
     def update_topic(
         self,
@@ -214,6 +217,7 @@ class Admin:
         write_queues: int | None = None,
         perm: int | None = None,
         attributes: str = "",
+        force: bool = False,
         cluster: str | None = None,
         broker: str | None = None,
         timeout: float | None = None,
@@ -222,7 +226,8 @@ class Admin:
 
             mq.admin.update_topic("orders", queues=16)
 
-        Lowering `write_queues` first lets consumers drain the other queues before they are removed.
+        Lowering `write_queues` first lets consumers drain the other queues before they are removed. A topic with
+        strict order gets other queues only when all its messages are finished, or with `force`.
         """
         return self._portal.call(
             partial(
@@ -232,6 +237,7 @@ class Admin:
                 write_queues=write_queues,
                 perm=perm,
                 attributes=attributes,
+                force=force,
                 cluster=cluster,
                 broker=broker,
             ),

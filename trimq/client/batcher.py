@@ -331,15 +331,14 @@ class Accumulator:
             of_queue += self._waiting.get(queue, ())
             self._waiting[queue] = deque(sorted(of_queue, key=attrgetter("number")))
 
-    def take_unpinned(self) -> list[Slot]:
-        """Remove and return the waiting messages that may go to any queue. Used if the replica group is unhealthy."""
+    def take(self, may_move: Callable[[Slot], bool]) -> list[Slot]:
+        """Remove and return the waiting messages that may go elsewhere. Each queue's are asked for in their order."""
         taken: list[Slot] = []
         for queue in list(self._waiting):
-            slots = self._waiting[queue]
-            stay = deque(slot for slot in slots if slot.pinned)
-            if len(stay) != len(slots):
-                taken += [slot for slot in slots if not slot.pinned]
-                self._replace_waiting(queue, stay)
+            stay: deque[Slot] = deque()
+            for slot in self._waiting[queue]:
+                (taken if may_move(slot) else stay).append(slot)
+            self._replace_waiting(queue, stay)
         return taken
 
     def give_up(self, slot: Slot) -> GivenUp:

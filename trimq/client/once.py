@@ -58,7 +58,7 @@ def idempotency_key_of(messages: Sequence[Message]) -> str | None:
 def _placement_of(route: Route | None, partitioner: Partitioner) -> Placement:
     if route is not None and route.owners:
         return Placement(owners=route.owners)
-    counts = {queue.group: queue.id + 1 for queue in partitioner.peek_for_keys()}
+    counts = {queue.group: queue.id + 1 for queue in partitioner.keyed}
     return Placement(groups=tuple(sorted(counts.items())))
 
 

@@ -22,7 +22,7 @@ from trimq.client.routes import LEADER_ID, Route, interleave
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
 from trimq.logs import library_log
-from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
+from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, pick_by_key, place_key
 from trimq.message.names import LOGICAL_GROUP, check_topic
 
 __all__ = ["Partitioner", "Partitioners", "queue_key"]
@@ -71,50 +71,36 @@ class Partitioner:
 
     __slots__ = (
         "_has_warned",
+        "_waits_in",
         "compacted",
         "current",
         "given",
         "index",
         "keyed",
-        "keyed_until",
-        "missing",
         "provisional_until",
         "queues",
         "sorted",
+        "substitutes",
         "sys_flag",
         "unknown",
     )
 
     def __init__(
-        self,
-        queues: tuple[Queue, ...],
-        *,
-        start: int,
-        provisional_until: float = 0.0,
-        keyed: tuple[Queue, ...] = (),
-        keyed_until: float = 0.0,
-        missing: tuple[Queue, ...] = (),
-        sys_flag: int = 0,
-        unknown: tuple[str, ...] = (),
+        self, route: Route, *, start: int, waits_in: Callable[[Queue, str], bool], provisional_until: float = 0.0
     ) -> None:
-        self.unknown = unknown
+        """Raises `NoRoute` if the route has no writable queue."""
+        self.unknown = route.unknown
         """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
         self._has_warned = False
-        self.sys_flag = sys_flag
-        self.compacted = bool(sys_flag & COMPACTED_FLAG)
-        self.sorted = queues
-        self.keyed = keyed or queues
-        """The queues that order keys map to. These still include queues that have just left the route, and not yet
-        those that have just joined it, because a key that moves while its messages are in flight would lose its order.
-        """
-        self.keyed_until = keyed_until if self.keyed != queues else 0.0
-        """The earliest time at which `keyed` switches to the route's queues, or 0 if they are already the same."""
-        self.missing = missing
-        """The queues that the latest route lists as down. Their keys stay until a later route gives them up, because
-        their replica group may have returned unnoticed.
-        """
-        self.queues = interleave(queues)
-        self.index = start % len(queues)
+        self._waits_in = waits_in
+        """Returns whether a message with a key has no outcome yet in a queue."""
+        self.sys_flag = route.sys_flag
+        self.compacted = route.compacted
+        self.sorted = _writable(route)
+        self.keyed = route.key_queues
+        self.substitutes = route.substitutes
+        self.queues = interleave(self.sorted)
+        self.index = start % len(self.sorted)
         self.current = self.queues[self.index]
         self.given = 0
         """The number of messages that the current queue has received."""
@@ -127,7 +113,7 @@ class Partitioner:
 
     @property
     def key_groups(self) -> set[str]:
-        return {queue.group for queue in self.peek_for_keys()}
+        return {queue.group for queue in self.substitutes or self.keyed}
 
     @property
     def logical(self) -> bool:
@@ -135,12 +121,11 @@ class Partitioner:
 
     def has(self, queue: Queue) -> bool:
         """Return whether messages may still be placed in this queue."""
-        return queue in self.sorted or queue in self.peek_for_keys()
+        return queue in self.sorted or queue in self.keyed
 
-    def stop_waiting_for(self, missing: Collection[Queue]) -> None:
-        """Remap keys now if they were waiting for queues that the broker has reported as nonexistent."""
-        if any(queue in self.keyed and queue not in self.sorted for queue in missing):
-            self.keyed, self.keyed_until = self.sorted, 0.0
+    def has_vacated(self, queue: Queue) -> bool:
+        """Return whether a queue's keys go to substitutes, because its replica group has been down for long."""
+        return bool(self.substitutes) and queue in self.keyed and queue not in self.substitutes
 
     def advance(self) -> Queue:
         """Advance to the next queue and return it."""
@@ -160,7 +145,12 @@ class Partitioner:
             return self.current
         if self.unknown:
             raise keys_are_unplaced(message.topic, *self.unknown)
-        return pick_by_key(self.for_keys(), key)
+        queue = place_key(self.keyed, self.substitutes, key)
+        if self.substitutes:
+            own = pick_by_key(self.keyed, key)
+            if own != queue and self._waits_in(own, key):
+                return own  # it must not overtake that message, and moves with it
+        return queue
 
     def atomic_key_of(self, message: Message) -> str | None:
         """Like `key_of`, for a message in an atomic send."""
@@ -190,8 +180,7 @@ class Partitioner:
                     "a key of another replica group in an atomic send is not in order with its plain sends",
                     extra={"topic": message.topic, "group": group},
                 )
-        queues = [queue for queue in self.for_keys() if queue.group == group]
-        queues = queues or [queue for queue in self.sorted if queue.group == group]  # it has just joined the route
+        queues = [queue for queue in self.keyed if queue.group == group]
         if not queues:
             raise BadRequest(
                 f"topic {message.topic!r} has no queue in replica group {group}",
@@ -199,53 +188,19 @@ class Partitioner:
             )
         return pick_by_key(queues, message.order_key or message.topic)
 
-    def for_keys(self) -> tuple[Queue, ...]:
-        """Return the queues for a key that is placed now. If the keys are due to move, this moves them."""
-        if self.keyed_until and self._is_move_due():
-            self.keyed, self.keyed_until = self.sorted, 0.0
-        return self.keyed
-
-    def peek_for_keys(self) -> tuple[Queue, ...]:
-        """Like `for_keys`, without the move, which is unnecessary if a missing group returns before a key is placed."""
-        return self.sorted if self.keyed_until and self._is_move_due() else self.keyed
-
-    def _is_move_due(self) -> bool:
-        return anyio.current_time() >= self.keyed_until and set(self.missing).isdisjoint(self.keyed)
-
-    def renewed(self, route: Route) -> Partitioner:
-        """Return a partitioner for a new route.
-
-        Keys wait for a replica group that is missing from the route, but not for one that was made read-only.
-        """
-        there = {LOGICAL_GROUP, *(self.groups if route.owners else ()), *(group.name for group in route.groups)}
-        queues = route.write_queues
-        is_return = self.keyed == queues or set(self.sorted) < set(queues) < set(self.keyed)
-        used = self.keyed if is_return else self.for_keys()  # if no key has moved yet, none needs to
-        keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
-        if len(keyed) < len(used):  # the keys move anyway, and would move again for queues that were held back
-            keyed = tuple(sorted({*keyed, *queues}))
-        if pins_keys(route.sys_flag) and not set(queues) <= set(used):  # it gets new queues only when it is recreated
-            keyed = tuple(sorted({*queues, *self.missing_in(route)}))
-        until = anyio.current_time() + KEYED_S
-        if self.keyed_until and ((is_return and self._is_move_due()) or set(queues) <= set(self.sorted)):
-            until = self.keyed_until  # no queue is new, so a missing group gets no extra time
-        missing = self.missing_in(route)
-        return Partitioner(
-            queues, start=self.index, keyed=keyed, keyed_until=until, missing=missing, sys_flag=route.sys_flag
-        )
-
-    def missing_in(self, route: Route) -> tuple[Queue, ...]:
-        """Return the queues that a route lists as down. A name server that has restarted knows only their group."""
-        return route.missing + tuple(queue for queue in self.keyed if queue.group in route.unknown)
-
 
 class Partitioners:
     """One producer's partitioners, by topic. Each is created by the first send and renewed when the route changes."""
 
     def __init__(
-        self, instance: Instance, is_healthy: Callable[[Queue], bool], is_quick: Callable[[Queue], bool]
+        self,
+        instance: Instance,
+        is_healthy: Callable[[Queue], bool],
+        is_quick: Callable[[Queue], bool],
+        waits_in: Callable[[Queue, str], bool],
     ) -> None:
         self._instance = instance
+        self._waits_in = waits_in
         self._is_quick = is_quick
         """Returns whether a queue's sender is healthy and has been responding promptly."""
         self._is_healthy = is_healthy
@@ -325,16 +280,8 @@ class Partitioners:
         start = self._instance.rng.randrange(len(queues))
         if topic not in self.known:
             self._instance.routes.want(topic)
-        partitioner = self.known[topic] = Partitioner(
-            queues,
-            start=start,
-            provisional_until=until,
-            keyed=route.key_queues,
-            keyed_until=route.missing_until,
-            missing=route.missing,
-            sys_flag=route.sys_flag,
-            unknown=route.unknown,
-        )
+        partitioner = Partitioner(route, start=start, waits_in=self._waits_in, provisional_until=until)
+        self.known[topic] = partitioner
         for enter in self.awaited.pop(topic, ()):
             enter(partitioner)
         return partitioner
@@ -390,13 +337,18 @@ class Partitioners:
         if queues and partitioner.unknown:
             self._open(topic, route, exists=True)
             return
-        if not queues or (queues == partitioner.sorted and route.sys_flag == partitioner.sys_flag):
-            partitioner.missing = partitioner.missing_in(route)
+        shown = queues, route.key_queues, route.substitutes, route.sys_flag
+        if not queues or shown == (
+            partitioner.sorted,
+            partitioner.keyed,
+            partitioner.substitutes,
+            partitioner.sys_flag,
+        ):
             return
         provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:
             return  # the topic is still being created, one replica group at a time
-        self.known[topic] = partitioner.renewed(route)
+        self.known[topic] = Partitioner(route, start=partitioner.index, waits_in=self._waits_in)
 
     async def leave(self, queues: Collection[Queue]) -> bool:
         """Refresh the routes after these queues' replica group has reported a missing topic.
@@ -407,9 +359,8 @@ class Partitioners:
         with anyio.move_on_after(ROUTE_WAIT_S), suppress(NoRoute):
             for topic, queue in {queue.topic: queue for queue in queues}.items():
                 await self._instance.routes.refresh(topic)
-                if (partitioner := self.known.get(topic)) is not None and queue not in partitioner.missing:
-                    partitioner.stop_waiting_for([queue])
-                    has_left |= not partitioner.has(queue)
+                self._instance.routes.has_left(queue)
+                has_left |= topic in self.known and not self.known[topic].has(queue)
         return has_left
 
     def forget_topics(self) -> None:

@@ -25,6 +25,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 import anyio
 import anyio.abc
@@ -46,6 +47,7 @@ from trimq.client.tracing import TRACE_GROUP, Tracer
 from trimq.client.transactions import Checks, Transaction
 from trimq.errors import BadRequest, BrokerError, NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message import imports
+from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -645,7 +647,7 @@ class InFlight:
     def __init__(
         self, instance: Instance, options: ProducerOptions, tasks: anyio.abc.TaskGroup, tracer: Tracer | None
     ) -> None:
-        self.partitioners = Partitioners(instance, self._is_healthy, self._is_quick)
+        self.partitioners = Partitioners(instance, self._is_healthy, self._is_quick, self._waits_in)
         self._instance = instance
         self._options = options
         self._tasks = tasks
@@ -784,6 +786,37 @@ class InFlight:
             driver.accumulator.put_back(staying)
             driver.wake()
 
+    def _key_of(self, slot: Slot) -> str | None:
+        partitioner = self.partitioners.known.get(slot.queue.topic)
+        return None if partitioner is None else partitioner.key_of(slot.message.placed_as or slot.message.message)
+
+    def _waits_in(self, queue: Queue, key: str) -> bool:
+        """Return whether a message with this key has no outcome yet in a queue."""
+        driver = self._drivers.get(queue.group)
+        slots = chain(driver.accumulator.everything() if driver else (), self.rerouter.slots(), *self._wait_queue)
+        return any(slot.queue == queue and slot.outcome is None and self._key_of(slot) == key for slot in slots)
+
+    def _follow_keys(self, driver: Sender) -> None:
+        """Move the waiting messages whose keys have left this replica group, except behind one that must stay."""
+        known, accumulator = self.partitioners.known, driver.accumulator
+        vacated = {
+            queue for queue in accumulator.queues if queue.topic in known and known[queue.topic].has_vacated(queue)
+        }
+        if not vacated:
+            return
+        sent = [slot for request in accumulator.unsettled for slot in request.slots if slot.outcome is None]
+        staying = {(slot.queue, self._key_of(slot)) for slot in sent}
+
+        def may_move(slot: Slot) -> bool:
+            place = slot.queue, self._key_of(slot)
+            if slot.queue not in vacated or place[1] is None or slot.explicit or slot.again or slot.target:
+                staying.add(place)
+            return place not in staying
+
+        for slot in accumulator.take(may_move):
+            slot.queue = pick_by_key(known[slot.queue.topic].substitutes, self._key_of(slot) or "")
+            self._put(slot)
+
     def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
         """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
         self._instance.routes.doubt(slots[0].queue.topic)
@@ -903,6 +936,8 @@ class InFlight:
                 driver.check_at(now)
                 for slot in driver.accumulator.expired(now):
                     self.give_up(slot, "timed out waiting for a response")
+                if not driver.healthy:
+                    self._follow_keys(driver)
             for slot in [each for each in self.rerouter.slots() if each.deadline <= now]:
                 self.give_up(slot, "timed out waiting for a new route")
             while self._wait_queue and self._wait_queue[0][0].deadline <= now and self._wait_queue[0][0].stream is None:

@@ -104,8 +104,8 @@ class Rerouter:
                     break
         if waiting.cancelled_caught:
             self._instance.routes.moved(topic)  # a slow name server has more time in the background
-        if topic in known:
-            known[topic].stop_waiting_for(hold.refusals)
+        for queue in hold.refusals:
+            self._instance.routes.has_left(queue)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)
             await anyio.sleep(DRAIN_POLL_S)
         del self.held[topic]

@@ -24,7 +24,7 @@ import logging
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from math import inf
 from operator import or_
@@ -54,6 +54,7 @@ from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
+from trimq.wire.key_map import KeyMap
 from trimq.wire.paging import all_pages
 from trimq.wire.reasons import broker_error
 
@@ -113,12 +114,8 @@ class Route:
     groups: tuple[GroupRoute, ...]
     owners: tuple[str, ...] = ()
     """For a topic with logical queues, the replica group that owns each. Any group of the topic forwards requests."""
-    missing: tuple[Queue, ...] = ()
-    """The writable queues of the replica groups that have just gone down. Order keys stay with them."""
-    missing_until: float = field(default=0.0, compare=False)
-    """Until when they do, on the event loop's clock."""
-    unknown: tuple[str, ...] = ()
-    """The replica groups that are down, and whose queues the name server does not know."""
+    keys: KeyMap = field(default_factory=KeyMap)
+    """Empty for a topic with logical queues, whose keys depend on no replica group."""
     down: tuple[str, ...] = field(default=(), compare=False)
     """The replica groups that may have messages of the topic and are down, however long ago they stopped."""
     unowned: frozenset[int] = frozenset()
@@ -126,6 +123,18 @@ class Route:
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
+
+    @property
+    def missing(self) -> tuple[Queue, ...]:
+        """The queues of the replica groups that have just gone down. Order keys stay with them."""
+        if not self.keys.awaited:
+            return ()
+        return tuple(queue for queue in self.key_queues if queue.group in self.keys.awaited)
+
+    @property
+    def unknown(self) -> tuple[str, ...]:
+        """The replica groups that are down, and whose queues no route has shown."""
+        return self.keys.unknown
 
     @property
     def sys_flag(self) -> int:
@@ -140,7 +149,7 @@ class Route:
     @property
     def has_leaders(self) -> bool:
         """Whether every replica group that is known to have the topic is up, and has a leader."""
-        return not (self.missing or self.unknown) and all(group.leader for group in self.groups)
+        return not (self.keys.awaited or self.unknown) and all(group.leader for group in self.groups)
 
     def has_queues_of(self, other: Route) -> bool:
         """Return whether both routes have the same queues in the same groups, ignoring addresses and leaders."""
@@ -178,7 +187,12 @@ class Route:
     @property
     def key_queues(self) -> tuple[Queue, ...]:
         """The queues onto which order keys are mapped, sorted."""
-        return tuple(sorted(self.write_queues + self.missing)) if self.missing else self.write_queues
+        return tuple(Queue(self.topic, *each) for each in self.keys.queues()) or self.write_queues
+
+    @property
+    def substitutes(self) -> tuple[Queue, ...]:
+        """The queues for the keys of the replica groups that have been down for long. Empty if there are none."""
+        return tuple(Queue(self.topic, *each) for each in self.keys.substitutes())
 
     def _logical(self, perm: int) -> tuple[Queue, ...]:
         """Return all logical queues or none, so that an order key keeps its queue whatever happens to a group."""
@@ -200,7 +214,7 @@ class Route:
                 )
                 for group in self.groups
             ),
-            unknown=self.unknown,
+            keys=KeyMap(unknown=self.unknown),
         )
 
 
@@ -229,11 +243,7 @@ def read_route(topic: str, data: TopicRouteData, now: float = 0.0) -> Route:
         numbers = range(data.logical_queues)
         listed = tuple(owners.get(number, anyone) for number in numbers)
         return Route(topic, tuple(groups), listed, unowned=frozenset(numbers).difference(owners))
-    down = data.missingQueues or []
-    missing = tuple(Queue(topic, group.brokerName, number) for group in down for number in range(group.writeQueueNums))
-    until = now + max((group.waitMs for group in down), default=0) / 1000
-    unknown = tuple(group.brokerName for group in down if not group.writeQueueNums)
-    return Route(topic, tuple(groups), (), missing, until, unknown, tuple(data.downGroups or ()))
+    return Route(topic, tuple(groups), keys=KeyMap.of(data, now), down=tuple(data.downGroups or ()))
 
 
 def interleave(queues: Iterable[Queue]) -> list[Queue]:
@@ -702,12 +712,15 @@ class Routes:
 
     def _learn(self, topic: str, route: Route) -> None:
         before = self._routes.get(topic)
+        if before is not None and not route.owners:
+            route = replace(route, keys=route.keys.after(before.keys, anyio.current_time()))
         self._routes[topic] = route
         if topic in self._wanted and (before is None or not before.has_queues_of(route)):
             seen_to_change = before is not None or topic in self._absent
             self._refresh_soon(topic, ROUTE_EXPECTED_S if seen_to_change else ROUTE_DISCOVERED_S)
-        if (route.missing or route.unknown) and topic in self._wanted:  # its keys wait for the next route
-            self._refresh_within(topic, max((route.missing_until - anyio.current_time()) / 2, ROUTE_EXPECTED_S))
+        if (waited_for := route.keys.awaited.union(route.unknown)) and topic in self._wanted:
+            left_s = min(route.keys.deadlines[group] for group in waited_for) - anyio.current_time()
+            self._refresh_within(topic, max(left_s / 2, ROUTE_EXPECTED_S))  # only a new route lets its keys move
         self._absent.discard(topic)
         self._unconfirmed.discard(topic)
         if topic in self._created:
@@ -719,6 +732,13 @@ class Routes:
                 self._new_group()
         if before != route:
             self._notify(topic)
+
+    def has_left(self, queue: Queue) -> None:
+        """Stop waiting for a queue that its replica group does not have, unless a name server lists that as down."""
+        route = self._routes.get(queue.topic)
+        if route is not None and queue.group in route.keys.unlisted:
+            self._routes[queue.topic] = replace(route, keys=route.keys.without(queue.group))
+            self._notify(queue.topic)
 
     def _notify(self, topic: str) -> None:
         for watcher in self._watchers:

@@ -629,7 +629,7 @@ class Sender:
         if self.healthy:
             self.healthy = False
             log.info("replica group is unreachable", extra={"group": self.group, "reason": reason.message})
-        movable = self.accumulator.take_unpinned()
+        movable = self.accumulator.take(lambda slot: not slot.pinned)
         if movable:
             self._reassign(self, movable)
 

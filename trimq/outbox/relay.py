@@ -37,7 +37,7 @@ from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, check_flag, 
 from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import Route, pick_by_key
+from trimq.client.routes import Route
 from trimq.client.timing import open_background
 from trimq.errors import (
     BadName,
@@ -49,6 +49,7 @@ from trimq.errors import (
     keys_are_unplaced,
 )
 from trimq.logs import library_log
+from trimq.message.keys import place_key
 from trimq.message.names import LOGICAL_GROUP, OUTBOX_GROUP, check_topic
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
@@ -369,7 +370,7 @@ class Relay:
                 try:
                     check_topic(topic)
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if route.missing or not route.write_queues or self._is_unowned(route, row):
+                    if route.keys.awaited or not route.write_queues or self._is_unowned(route, row):
                         route = await self._instance.routes.refresh(topic) or route
                     await self._check_routable(route, row)
                     if row.message.idempotency_key is None:
@@ -411,19 +412,10 @@ class Relay:
         if queue.id in route.unowned:
             raise NoRoute(f"logical queue {queue.id} of topic {route.topic!r} is moving, or its replica group is down")
 
-    def _key_queues(self, route: Route, row: Row) -> Sequence[Queue]:
-        """Return the queues onto which the producer maps keys, since it sends the rows that have an idempotency key.
-
-        For a topic that did not exist at first, it has only guessed them.
-        """
-        partitioner = self._partitioners.known.get(route.topic)
-        if partitioner is None or partitioner.provisional_until:
-            return route.key_queues
-        return partitioner.for_keys() if row.message.idempotency_key is None else partitioner.peek_for_keys()
-
     def _target(self, route: Route, row: Row) -> Queue:
         if key := queue_key(row.message, route.sys_flag):
-            return pick_by_key(self._key_queues(route, row), key)
+            substitutes = route.substitutes if row.message.idempotency_key is None else ()
+            return place_key(route.key_queues, substitutes, key)
         queues = route.write_queues
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]

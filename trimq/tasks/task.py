@@ -130,7 +130,8 @@ class Definition:
     def topic_in(self, client: Client) -> DeclaredTopic:
         topics, settings = client.instance.feature(_ClientState).topics, self.settings
         if settings.topic not in topics:
-            spec = TopicSpec(settings.topic, kept_for=settings.group if settings.until_done else None)
+            kept_for = settings.group if settings.until_done else None
+            spec = TopicSpec(settings.topic, is_ordered=settings.ordered, kept_for=kept_for)
             if settings.priorities is not None:
                 spec = replace(spec, queues=settings.priorities, has_priorities=True)
             topics[settings.topic] = DeclaredTopic(client, spec)

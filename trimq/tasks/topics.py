@@ -13,9 +13,9 @@ import anyio
 from trimq.client.client import Client
 from trimq.client.model import Message
 from trimq.client.outages import through_outage
-from trimq.errors import BadRequest, Denied, TrimqError
+from trimq.errors import BadRequest, BrokerError, Denied, TrimqError
 from trimq.logs import library_log
-from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, STRICT_ORDER, TopicConfig
 from trimq.wire.codes import RequestCode
 from trimq.wire.reasons import Reason
 
@@ -33,6 +33,7 @@ class TopicSpec:
     name: str
     queues: int = QUEUES
     has_priorities: bool = False
+    is_ordered: bool = False
     kept_for: str | None = None
     """The consumer group for which its messages are kept until done, even before that group exists."""
 
@@ -83,7 +84,7 @@ class DeclaredTopic:
                 options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
                 await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
                 route = await instance.routes.route(spec.name)
-            is_special = spec.has_priorities or spec.kept_for is not None
+            is_special = spec.has_priorities or spec.is_ordered or spec.kept_for is not None
             led = [group.name for group in route.groups if group.leader is not None]
             for group in led if is_special else ():
                 await self._check(group)
@@ -137,6 +138,17 @@ class DeclaredTopic:
                 " trimq topic retention TOPIC --until-done off",
                 extra={"topic": spec.name, "group": other},
             )
+        if spec.is_ordered and STRICT_ORDER not in config.attributes:
+            try:
+                await put_config(session, group, config, attributes=f"+{STRICT_ORDER}=true")
+            except (Denied, BadRequest, BrokerError) as error:  # an earlier release needed neither right nor support
+                if error.retriable:
+                    raise
+                if not self._exists:
+                    log.warning(
+                        "an ordered task's keys may move in a long outage, because its topic cannot be made strict",
+                        extra={"topic": spec.name, "error": error},
+                    )
         self._checked[group] = anyio.current_time()
 
     @contextmanager

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from trimq.admin.session import Outcome
     from trimq.admin.topics import TopicDetails, TopicInfo
 from trimq.wire.body.once import WINDOW
+from trimq.wire.body.topic_config import STRICT_ORDER
 
 __all__ = ["command"]
 
@@ -44,6 +45,8 @@ _age: Callable[[Any], Any] = click.option(
 _queue_size: Callable[[Any], Any] = click.option(
     "--queue-size", metavar="SIZE", help="Delete the oldest messages of a queue that exceeds this size, such as 500MiB."
 )
+
+_force = click.option("--force", is_flag=True, help="Move the keys of a strict topic although messages are unfinished.")
 
 
 @click.group("topic", cls=OrderedGroup)
@@ -201,6 +204,8 @@ def create(
 @click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
 @click.option("--idempotency-window", metavar="DURATION", help="Remember idempotency keys for this long, up to 1d.")
+@click.option("--strict-order", type=click.Choice(["on", "off"]), help="Keep keys in their queues through any outage.")
+@_force
 @broker_option
 @common_options
 def update(
@@ -209,26 +214,38 @@ def update(
     write_queues: int | None,
     permission: str | None,
     idempotency_window: str | None,
+    strict_order: str | None,
+    force: bool,
     broker: str | None,
     namesrv: str,
     as_json: bool,
 ) -> None:
-    """Change a topic's number of queues, its permission or its idempotency window.
+    """Change a topic's number of queues, permission, idempotency window or strict order.
 
     Changing the number of queues maps order keys to different queues. To remove queues that have unread messages, lower
     --write-queues first, then lower --queues once consumers have drained them.
     """
-    if queues is None and write_queues is None and permission is None and idempotency_window is None:
-        raise click.UsageError("nothing to change: pass --queues, --write-queues, --permission or --idempotency-window")
+    if (queues, write_queues, permission, idempotency_window, strict_order) == (None,) * 5:
+        raise click.UsageError(
+            "nothing to change: pass --queues, --write-queues, --permission, --idempotency-window or --strict-order"
+        )
     if "," in (idempotency_window or ""):
         raise click.UsageError("--idempotency-window needs a duration such as 10m or 1d")
-    attributes = "" if idempotency_window is None else f"+{WINDOW}={idempotency_window}"
+    edits = [] if idempotency_window is None else [f"+{WINDOW}={idempotency_window}"]
+    if strict_order is not None:
+        edits.append(f"+{STRICT_ORDER}=true" if strict_order == "on" else f"-{STRICT_ORDER}")
     perm = None if permission is None else PERMISSIONS[permission]
 
     async def change(admin: Admin) -> list[Outcome]:
         await admin.topic_info(topic)
         return await admin.update_topic(
-            topic, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes, broker=broker
+            topic,
+            queues=queues,
+            write_queues=write_queues,
+            perm=perm,
+            attributes=",".join(edits),
+            force=force,
+            broker=broker,
         )
 
     report(f"updated topic {topic}", call(namesrv, change), as_json)
@@ -239,14 +256,15 @@ def update(
 @click.option(
     "--to", multiple=True, metavar="BROKER", help="Replica group. Repeatable.  [default: all that are not drained]"
 )
+@_force
 @common_options
-def extend(topic: str, to: tuple[str, ...], namesrv: str, as_json: bool) -> None:
+def extend(topic: str, to: tuple[str, ...], force: bool, namesrv: str, as_json: bool) -> None:
     """Add a topic to more replica groups, with the same settings.
 
     The topic gets more queues, which maps order keys to different queues. No messages move. For logical queues, use
     `trimq topic spread`.
     """
-    outcomes = call(namesrv, lambda admin: admin.extend_topic(topic, to))
+    outcomes = call(namesrv, lambda admin: admin.extend_topic(topic, to, force=force))
     if outcomes or as_json:
         report(f"added topic {topic}", outcomes, as_json)
     else:

@@ -110,6 +110,8 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
     orderTopicConf: Optional[str] = UNSET
     queueDatas: list[QueueData] = []
     topicQueueMappingByBroker: Optional[dict[str, MappingInfo]] = UNSET
+    vacatedQueues: Optional[list[MissingQueues]] = UNSET
+    """Like `missingQueues`, once their keys have stopped waiting. They stay in the key map."""
 
     @property
     def logical_queues(self) -> int:

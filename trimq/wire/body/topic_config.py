@@ -13,6 +13,7 @@ __all__ = [
     "KEEP_TIME",
     "KEEP_UNTIL_DONE",
     "LOGICAL_QUEUES_MAX",
+    "STRICT_ORDER",
     "CreateTopicList",
     "MoveQueues",
     "TopicConfig",
@@ -33,6 +34,8 @@ KEEP_FOR_GROUP = "reserve.for.group"
 """A consumer group for which a topic that is kept until done also keeps its messages before it has subscribed."""
 KEEP_UNTIL_DONE = "reserve.until.done"
 """A trimq topic attribute. If it is `true`, unfinished messages are not deleted for their age or for disk space."""
+STRICT_ORDER = "order.strict"
+"""A trimq topic attribute. If it is `true`, order keys wait for a replica group however long that is down."""
 
 LOGICAL_QUEUES_MAX = 1_024
 

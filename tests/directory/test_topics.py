@@ -1,0 +1,150 @@
+"""A topic is created, changed and deleted in all replica groups, and is never taken for missing while it is down."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from tests.directory.senders import SENDERS
+from tests.directory.site import GROUPS, OUTAGES, A, run, succeeded
+from trimq.admin.new_topic import new_topic
+from trimq.errors import NoRoute
+from trimq.message.keys import KEYED_S
+
+SETTLE_S = 15
+"""How long a replica group that has returned may take to catch up."""
+
+
+async def by_sending(way, sim, topic, folder):
+    async with SENDERS[way](sim, topic, folder) as send:
+        await send("a key", "text")
+
+
+async def by_a_send_without_a_key(sim, topic, folder):
+    async with sim.client() as mq:
+        await mq.send(topic, "text")
+
+
+async def by_consuming(mode, sim, topic, folder):
+    async with sim.client() as mq, getattr(mq, mode)(topic, group=topic):
+        await trio.sleep(3)
+        await mq.admin.topic_queues(topic)
+
+
+async def by_admin(call, sim, topic, folder):
+    async with sim.client() as mq:
+        await call(mq.admin, topic)
+
+
+USES = {
+    **{way: partial(by_sending, way) for way in SENDERS if way != "redrive"},
+    "send_without_a_key": by_a_send_without_a_key,
+    "subscribe": partial(by_consuming, "subscribe"),
+    "pop": partial(by_consuming, "pop"),
+}
+"""What creates a missing topic along the way."""
+CREATIONS = {
+    **USES,
+    "create_topic": partial(by_admin, lambda admin, topic: admin.create_topic(topic, queues=4)),
+    "create_compacted": partial(by_admin, lambda admin, topic: admin.create_topic(topic, queues=4, compacted=True)),
+    "topic_create": partial(by_admin, lambda admin, topic: new_topic(admin, topic, 4, {})),
+}
+CHANGES = {
+    "add_queues": partial(by_admin, lambda admin, topic: admin.update_topic(topic, queues=6)),
+    "set_retention": partial(by_admin, lambda admin, topic: admin.set_retention(topic, age="1h")),
+    "create_again": partial(by_admin, lambda admin, topic: admin.create_topic(topic, queues=6)),
+    "delete": partial(by_admin, lambda admin, topic: admin.delete_topic(topic)),
+}
+
+DOWN = [name for name, outage in OUTAGES.items() if outage.down and not outage.restarts_name_servers]
+FORGOTTEN = "a group is down, and the name servers restart"
+BROKEN = {
+    **{("create", name): {"grpc"} for name in OUTAGES},  # its first send creates the topic in one group
+    **{("create", name): CREATIONS.keys() - {"topic_create"} for name in DOWN},
+    ("create", FORGOTTEN): {"create_topic", "send_without_a_key"},
+    **{("change", name): {"add_queues", "create_again"} for name in (*DOWN, FORGOTTEN)},
+    **{("use", name): USES.keys() - {"ordered_task"} for name in DOWN if OUTAGES[name].seconds > KEYED_S},
+    ("use", FORGOTTEN): {"send_without_a_key"},
+    "race": USES.keys() - {"ordered_task"},
+}
+
+
+async def shares(mq, topic):
+    """Return what each replica group has of a topic."""
+    try:
+        brokers = (await mq.admin.topic_info(topic)).brokers
+    except NoRoute:
+        return {}
+    return {group: (each.write_queues, *sorted(each.attributes.items())) for group, each in brokers.items()}
+
+
+async def outcomes(cluster, folder, outage, ways, *, exists_in=()):
+    """Try each way on a topic of its name. Return those that succeed, and the topics before and after."""
+    async with cluster.sim.client() as mq:
+        for way in ways if exists_in else ():
+            await mq.admin.create_topic(way, queues=4, groups=exists_in)
+        await trio.sleep(1)
+        before = {way: await shares(mq, way) for way in ways}
+    await outage.begin(cluster)
+    done = await succeeded({way: partial(call, cluster.sim, way, folder) for way, call in ways.items()})
+    await outage.end(cluster)
+    await trio.sleep(SETTLE_S)
+    async with cluster.sim.client() as mq:
+        return done, before, {way: await shares(mq, way) for way in ways}
+
+
+def is_whole(found):
+    return not found or (tuple(sorted(found)) == GROUPS and len(set(found.values())) == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_a_topic_is_created_in_every_replica_group_or_in_none(outage, tmp_path):
+    done, _, after = run(lambda cluster: outcomes(cluster, tmp_path, OUTAGES[outage], CREATIONS))
+    assert all(after[way] for way in done)
+    wrong = {way for way in CREATIONS if not is_whole(after[way])}
+    if OUTAGES[outage].down is None:
+        wrong |= CREATIONS.keys() - done
+    assert wrong == BROKEN.get(("create", outage), set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_a_change_reaches_every_replica_group_or_none(outage, tmp_path):
+    done, before, after = run(lambda cluster: outcomes(cluster, tmp_path, OUTAGES[outage], CHANGES, exists_in=GROUPS))
+    assert all(after[way] != before[way] for way in done)
+    wrong = {way for way in CHANGES if not is_whole(after[way])}
+    if OUTAGES[outage].down is None:
+        wrong |= CHANGES.keys() - done
+    assert wrong == BROKEN.get(("change", outage), set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_no_use_spreads_a_topic_that_one_replica_group_has(outage, tmp_path):
+    group = OUTAGES[outage].group or A
+    _, _, after = run(lambda cluster: outcomes(cluster, tmp_path, OUTAGES[outage], USES, exists_in=[group]))
+    assert {way for way in USES if list(after[way]) != [group]} == BROKEN.get(("use", outage), set())
+
+
+@pytest.mark.slow
+def test_a_use_that_races_a_creation_leaves_one_kind(tmp_path):
+    delays_s = [0, 0.006, 0.012, 0.024, 0.036]
+
+    async def scenario(cluster):
+        async def use(way, topic, delay_s):
+            await trio.sleep(delay_s)
+            await USES[way](cluster.sim, topic, tmp_path)
+
+        wrong = set()
+        async with cluster.sim.client() as mq:
+            for way, (number, delay_s) in [(way, each) for way in USES for each in enumerate(delays_s)]:
+                topic = f"{way}-{number}"
+                create = partial(mq.admin.create_topic, topic, queues=8, compacted=True)
+                await succeeded({"create": create, "use": partial(use, way, topic, delay_s)})
+                await trio.sleep(0.5)
+                if not is_whole(await shares(mq, topic)):
+                    wrong.add(way)
+        return wrong
+
+    assert run(scenario) == BROKEN.get("race", set())
