@@ -20,7 +20,7 @@ import trio
 
 import broker.log.sequences
 import broker.store.recovery
-import trimq.client.producer
+import trimq.client.in_flight
 import trimq.client.queue_reader
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.subscriptions import SubscriptionRegistry
@@ -54,8 +54,8 @@ from tests.sim.bug import SEEDS_MAX, Bug, find, replaced
 from tests.sim.features.planted import FEATURE_BUGS, MOVE_BUGS
 from tests.sim.plan import IN_TURN, Plan, with_resends
 from tests.sim.world import World
+from trimq.client.in_flight import Producer
 from trimq.client.options import ProducerOptions
-from trimq.client.producer import Producer
 from trimq.errors import NotStored
 from trimq.sim.deterministic import HOST
 
@@ -366,7 +366,7 @@ class _CalledFailed(NotStored):
 
 
 def _unknown_is_called_failed() -> AbstractContextManager[None]:
-    return replaced(trimq.client.producer, "SendUnknown", lambda _: _CalledFailed)
+    return replaced(trimq.client.in_flight, "SendUnknown", lambda _: _CalledFailed)
 
 
 def _reader_drops_the_last() -> AbstractContextManager[None]:

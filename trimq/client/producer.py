@@ -11,50 +11,42 @@ follows:
   sends therefore go round-robin, and under load whole batches go to one queue. Unhealthy replica groups are skipped.
 
 The first messages for a topic that does not exist yet go to all replica groups, so that each of them creates it.
-
-`InFlight` tracks every message from the call until its outcome is known, and limits their number and total size. Sends
-over the limit wait in call order, which preserves the order per key. If the caller stops waiting, the accumulator
-reports whether the message may have been stored. Default deadlines need no timers: one task scans for expired ones.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 
 import anyio
 import anyio.abc
 
 from trimq.client.atomic import place_atomic, refresh_routes, renew_stale_routes
-from trimq.client.batcher import GivenUp, Slot, StoredBatch
+from trimq.client.batcher import Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields, with_stored_keys
+from trimq.client.in_flight import InFlight
 from trimq.client.model import Message, Queue, Receipt, SendStatus
 from trimq.client.once import OnceSender, idempotency_key_of
 from trimq.client.options import ProducerOptions
-from trimq.client.partitioner import Partitioner, Partitioners
+from trimq.client.partitioner import Partitioner
 from trimq.client.requests import BrokerApi
-from trimq.client.rerouting import Rerouter
-from trimq.client.sender import Sender, forget_queue
 from trimq.client.telemetry import API, begin_send, sending
-from trimq.client.timing import EventLoop, bounded_deadline, deadline_for
-from trimq.client.tracing import TRACE_GROUP, Tracer
+from trimq.client.timing import bounded_deadline, deadline_for
+from trimq.client.tracing import TRACE_GROUP
 from trimq.client.transactions import Checks, Transaction
 from trimq.errors import BadRequest, BrokerError, NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message import imports
-from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import read_handle
 from trimq.wire.reasons import Reason
 
-__all__ = ["InFlight", "Producer", "ProducerStatistics", "SendStream", "open_producer"]
+__all__ = ["Producer", "ProducerStatistics", "SendStream", "open_producer"]
 
 
 class SendStream:
@@ -165,8 +157,6 @@ class SendStream:
             self._give_up(slot, "the stream was closed")
 
 
-REASON_VALID_S = 3.0
-"""For how long a refusal explains a timeout. One that still applies is repeated sooner."""
 NEVER_COMPRESS = 1 << 62
 """A compression threshold that is never reached. Brokers unpack batches by element, and have no compressed form."""
 
@@ -629,332 +619,3 @@ async def open_producer(instance: Instance, options: ProducerOptions) -> AsyncIt
             if stop_checking is not None:
                 stop_checking()
             instance.remove_producer(options.group)
-
-
-SWEEP_S = 0.05
-"""The interval between scans for messages whose default deadline has passed."""
-
-REST_AFTER = 20
-"""The number of empty scans after which the task sleeps until the next send, so that idle producers cost nothing."""
-
-BYTES_MAX = 64 * 1024 * 1024
-"""The limit on the total size of unacknowledged messages. At this size `send` blocks, whatever their number."""
-
-
-class InFlight:
-    """A producer's messages, from submission until their outcome is known. `run` is its background task."""
-
-    def __init__(
-        self, instance: Instance, options: ProducerOptions, tasks: anyio.abc.TaskGroup, tracer: Tracer | None
-    ) -> None:
-        self.partitioners = Partitioners(instance, self._is_healthy, self._is_quick, self._waits_in)
-        self._instance = instance
-        self._options = options
-        self._tasks = tasks
-        self._pid = f"{instance.rng.getrandbits(64):016x}" if options.idempotent else None
-        """The producer id, which brokers use for deduplication."""
-        self._tracer = tracer
-        self._drivers: dict[str | Queue, Sender] = {}
-        """The senders by replica group. A logical queue has its own, which follows it between replica groups."""
-        self._entered = 0
-        self._bytes_entered = 0
-        self._wait_queue: deque[tuple[Slot, ...]] = deque()
-        """Messages and explicit batches that wait for capacity, in call order."""
-        self._rest: anyio.Event | None = None
-        """The event on which `run` sleeps while the producer is idle. The next message sets it."""
-        self.rerouter = Rerouter(
-            instance,
-            self.partitioners,
-            tasks,
-            busy_queues=lambda: (queue for driver in self._drivers.values() for queue in driver.accumulator.queues),
-            not_entered=lambda: (slot for unit in self._wait_queue for slot in unit),
-            put=self._put,
-        )
-        self._numbered = 0
-        self.loop = EventLoop()
-        self._closed = False
-        self.stored = self.duplicates = self.not_stored = self.unknown = 0
-
-    @property
-    def count(self) -> int:
-        """The number of messages without an outcome, including those that wait for capacity."""
-        return self._entered + sum(map(len, self._wait_queue))
-
-    @property
-    def transmitted(self) -> int:
-        """The number of send requests so far, including retries."""
-        return sum(driver.transmitted for driver in self._drivers.values())
-
-    # Admission
-
-    def check_open(self) -> None:
-        """Raise `NotStored` if the producer is closed."""
-        if self._closed:
-            raise NotStored("the producer is closed", advice="send inside its `async with` block")
-
-    def submit(self, unit: tuple[Slot, ...]) -> None:
-        """Add messages to an accumulator, or to the end of the wait queue, so that no send overtakes another."""
-        if self._closed:
-            self.check_open()
-        if self._rest is not None:
-            self._rest.set()
-        if self._wait_queue or not self._has_capacity():
-            self._wait_queue.append(unit)
-        else:
-            self._enter(unit)
-
-    def _has_capacity(self) -> bool:
-        return self._entered < self._options.max_in_flight and self._bytes_entered < BYTES_MAX
-
-    def _enter(self, unit: tuple[Slot, ...]) -> None:
-        queue = unit[0].queue
-        if not unit[0].pinned and (partitioner := self.partitioners.known.get(queue.topic)) is not None:
-            queue = self.partitioners.take(partitioner, len(unit), self._entered)
-        driver = self._drivers.get(queue.group) or self._driver(queue)
-        hold = self.rerouter.held.get(queue.topic)
-        for slot in unit:
-            slot.queue = queue
-            slot.entered = True
-            slot.number = self._numbered = self._numbered + 1
-            if hold is None:
-                driver.accumulator.put(slot)
-            else:
-                hold.slots.append(slot)
-            self._entered += 1
-            self._bytes_entered += slot.message.size
-            if slot.stream is not None:
-                # A stream's caller waits only for admission. From here on, the default timeout applies.
-                slot.deadline = anyio.current_time() + self._instance.default_timeout
-                if slot.entry is not None:
-                    slot.entry.set()
-        driver.poke()
-
-    def _admit_waiting(self) -> None:
-        wait_queue = self._wait_queue
-        while wait_queue and (wait_queue[0][0].outcome is not None or self._has_capacity()):
-            unit = wait_queue.popleft()
-            if unit[0].outcome is None:
-                self._enter(unit)
-
-    # Accumulators
-
-    def _is_healthy(self, queue: Queue) -> bool:
-        driver = self._drivers.get(queue.group) or self._drivers.get(queue)
-        return driver is None or driver.healthy
-
-    def _is_quick(self, queue: Queue) -> bool:
-        driver = self._drivers.get(queue.group) or self._drivers.get(queue)
-        return driver is None or (driver.healthy and driver.quick)
-
-    def _driver(self, queue: Queue) -> Sender:
-        """Return the sender of a logical queue, or of a replica group that has none yet, creating it if needed."""
-        if (driver := self._drivers.get(queue)) is not None:
-            return driver
-        logical = queue if queue.group == LOGICAL_GROUP else None
-        pid = f"{self._instance.rng.getrandbits(64):016x}" if logical and self._pid else self._pid
-        driver = self._drivers[logical or queue.group] = Sender(
-            self._instance,
-            self._instance.routes.owner(queue),
-            logical=logical,
-            producer_group=self._options.group,
-            pid=pid,
-            batching=self._options.auto_batch,
-            moved_on=self.partitioners.moved_on,
-            reassign=self._reassign,
-            refused_here=self._refused_here,
-            no_such_queue=self.rerouter.refused,
-            loop=self.loop,
-        )
-        self._tasks.start_soon(driver.run)
-        return driver
-
-    def _reassign(self, driver: Sender, slots: list[Slot]) -> None:
-        """Move unpinned messages from an unhealthy replica group to a healthy one, if there is one."""
-        staying: list[Slot] = []
-        for slot in slots:
-            partitioner = self.partitioners.known.get(slot.queue.topic)
-            if partitioner is None or not (
-                self._is_healthy(partitioner.current) or self.partitioners.advance(partitioner)
-            ):
-                staying.append(slot)
-                continue
-            slot.queue = self.partitioners.take(partitioner, 1, self._entered)
-            other = self._drivers.get(slot.queue.group) or self._driver(slot.queue)
-            other.accumulator.put(slot)
-            other.wake()
-        if staying:
-            driver.accumulator.put_back(staying)
-            driver.wake()
-
-    def _key_of(self, slot: Slot) -> str | None:
-        partitioner = self.partitioners.known.get(slot.queue.topic)
-        return None if partitioner is None else partitioner.key_of(slot.message.placed_as or slot.message.message)
-
-    def _waits_in(self, queue: Queue, key: str) -> bool:
-        """Return whether a message with this key has no outcome yet in a queue."""
-        driver = self._drivers.get(queue.group)
-        slots = chain(driver.accumulator.everything() if driver else (), self.rerouter.slots(), *self._wait_queue)
-        return any(slot.queue == queue and slot.outcome is None and self._key_of(slot) == key for slot in slots)
-
-    def _follow_keys(self, driver: Sender) -> None:
-        """Move the waiting messages whose keys have left this replica group, except behind one that must stay."""
-        known, accumulator = self.partitioners.known, driver.accumulator
-        vacated = {
-            queue for queue in accumulator.queues if queue.topic in known and known[queue.topic].has_vacated(queue)
-        }
-        if not vacated:
-            return
-        sent = [slot for request in accumulator.unsettled for slot in request.slots if slot.outcome is None]
-        staying = {(slot.queue, self._key_of(slot)) for slot in sent}
-
-        def may_move(slot: Slot) -> bool:
-            place = slot.queue, self._key_of(slot)
-            if slot.queue not in vacated or place[1] is None or slot.explicit or slot.again or slot.target:
-                staying.add(place)
-            return place not in staying
-
-        for slot in accumulator.take(may_move):
-            slot.queue = pick_by_key(known[slot.queue.topic].substitutes, self._key_of(slot) or "")
-            self._put(slot)
-
-    def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
-        """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
-        self._instance.routes.doubt(slots[0].queue.topic)
-        may_have_left = isinstance(error, NoRoute) or error.reason == Reason.READ_ONLY  # recreated, or drained
-        for slot in slots:
-            slot.refused_by += (slot.queue.group,)
-            other = None if slot.pinned else self.partitioners.outside(slot.queue.topic, slot.refused_by)
-            if other is not None:
-                slot.queue = other
-                self._put(slot)
-            elif may_have_left and slot.target is None:  # an atomic send stays in its replica group
-                self.rerouter.refused([slot], error)
-            else:
-                slot.settle(error)
-
-    def _put(self, slot: Slot) -> None:
-        driver = self._drivers.get(slot.queue.group) or self._driver(slot.queue)
-        driver.accumulator.put(slot)
-        driver.wake()
-
-    # Completion
-
-    async def wait_for(self, slot: Slot) -> None:
-        """Wait for the message's outcome. Abandon the message at the deadline, or if the caller is cancelled."""
-        try:
-            if slot.outcome is not None:
-                await anyio.lowlevel.checkpoint()
-                return
-            slot.event = self.loop.sleeper()
-            if not slot.bounded:
-                await slot.event.wait()  # `run` enforces the default deadline, to avoid a timer per message
-            else:
-                with anyio.CancelScope(deadline=slot.deadline):
-                    await slot.event.wait()
-                self.give_up(slot, "timed out waiting for a response")
-        except BaseException:
-            self.give_up(slot, "cancelled")
-            raise
-
-    def settled(self, slot: Slot) -> None:
-        """Account for a settled slot and wake its waiter. This is the `sink` of every slot."""
-        if slot.entered:
-            self._entered -= 1
-            self._bytes_entered -= slot.message.size
-        elif slot.entry is not None:
-            slot.entry.set()
-        outcome = slot.outcome
-        if self._tracer is not None:
-            self._trace(slot, self._tracer)
-        if isinstance(outcome, StoredBatch):
-            self.stored += 1
-            if outcome.duplicate:
-                self.duplicates += 1
-        elif isinstance(outcome, SendUnknown):
-            self.unknown += 1
-        else:
-            self.not_stored += 1
-        if slot.event is not None:
-            slot.event.set()
-        elif slot.stream is not None:
-            slot.stream._settled(slot)
-        if self._wait_queue:
-            self._admit_waiting()
-
-    def count_outcome(self, outcome: Receipt | TrimqError, messages: int) -> None:
-        """Count messages that had no slots."""
-        if isinstance(outcome, Receipt):
-            self.stored += messages
-            self.duplicates += messages * outcome.duplicate
-        elif isinstance(outcome, SendUnknown):
-            self.unknown += messages
-        else:
-            self.not_stored += messages
-
-    def _trace(self, slot: Slot, tracer: Tracer) -> None:
-        receipt = slot.outcome.receipt(slot) if isinstance(slot.outcome, StoredBatch) else None
-        host = receipt.leader if receipt is not None else ""
-        tracer.sent(slot.message.message, self._options.group, host, anyio.current_time() - slot.began, receipt)
-
-    def give_up(self, slot: Slot, why: str) -> None:
-        """Abandon a message, and settle it with `NotStored` or `SendUnknown`."""
-        if slot.outcome is not None:
-            return
-        known = GivenUp.NOT_STORED
-        driver = self._drivers.get(slot.queue.group) or self._drivers.get(slot.queue)
-        if driver is not None and slot.entered:
-            known = driver.accumulator.give_up(slot)
-            driver.wake()
-        last = None if driver is None else driver.last_error
-        is_recent = driver is not None and anyio.current_time() - driver.failed_at < REASON_VALID_S
-        cause, reason = f"; last error: {last.message}" if last else "", last.reason if last and is_recent else ""
-        for each in slot.bundle or (slot,):
-            message = each.message.message
-            error: TrimqError
-            if known is GivenUp.NOT_STORED and not each.again:
-                forget_queue(each)
-                error = NotStored(f"message {message.id} to {each.queue}: {why}{cause}", reason=reason)
-            else:
-                error = SendUnknown(f"message {message.id} to {each.queue}: {why}{cause}", id=message.id, reason=reason)
-            each.settle(error)
-
-    async def run(self) -> None:
-        """Detect unresponsive brokers, and abandon messages whose default deadline has passed."""
-        empty = REST_AFTER
-        while True:
-            if self._entered or self._wait_queue:
-                empty = 0
-            elif empty < REST_AFTER:
-                empty += 1
-            else:
-                self._rest = anyio.Event()
-                await self._rest.wait()
-                self._rest = None
-            await anyio.sleep(SWEEP_S)
-            now = anyio.current_time()
-            for driver in tuple(self._drivers.values()):
-                driver.check_at(now)
-                for slot in driver.accumulator.expired(now):
-                    self.give_up(slot, "timed out waiting for a response")
-                if not driver.healthy:
-                    self._follow_keys(driver)
-            for slot in [each for each in self.rerouter.slots() if each.deadline <= now]:
-                self.give_up(slot, "timed out waiting for a new route")
-            while self._wait_queue and self._wait_queue[0][0].deadline <= now and self._wait_queue[0][0].stream is None:
-                self.give_up(
-                    self._wait_queue[0][0],
-                    f"timed out waiting for capacity (max_in_flight={self._options.max_in_flight})",
-                )
-                self._admit_waiting()
-
-    def close(self) -> None:
-        """Stop sending, and fail all pending messages with `NotStored` or `SendUnknown`."""
-        self._closed = True
-        for unit in list(self._wait_queue):
-            self.give_up(unit[0], "the producer was closed")
-        self._wait_queue.clear()
-        for slot in list(self.rerouter.slots()):
-            self.give_up(slot, "the producer was closed")
-        for driver in self._drivers.values():
-            for slot in driver.accumulator.everything():
-                self.give_up(slot, "the producer was closed")
