@@ -177,11 +177,14 @@ def _group(group: BrokerGroup) -> BrokerData:
     )
 
 
-def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTable | None = None) -> bytes:
+def route(
+    found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTable | None = None, lists_down: bool = False
+) -> bytes:
     """Return the response body for code 105. Pass the table as `as_plain` if the client lacks logical queues."""
     mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
     data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
+        downGroups=[] if lists_down else UNSET,
         queueDatas=[
             QueueData(
                 brokerName=name,
@@ -196,6 +199,18 @@ def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTa
         topicQueueMappingByBroker=mappings or UNSET,
     )
     return (_as_plain(data, as_plain.logical_topics()) if mappings and as_plain is not None else data).to_json()
+
+
+def _with_down_groups(data: TopicRouteData, table: RouteTable, topic: str, now: float) -> TopicRouteData:
+    if any(each.brokerName == LOGICAL_GROUP for each in data.queueDatas):
+        return data  # `_as_plain` has listed all its queues
+    missing = _missing_queues(table, topic, now)
+    return structs.replace(
+        data,
+        downGroups=[group.name for group in table.missing(topic)],
+        missingQueues=[each for each in missing if each.waitMs] or UNSET,
+        vacatedQueues=[each for each in missing if not each.waitMs] or UNSET,
+    )
 
 
 def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQueues]:
@@ -393,7 +408,7 @@ class Processor:
     kinds: TopicKindTable = field(default_factory=TopicKindTable)
     kv: KVConfig = field(default_factory=KVConfig)
     """Replaced as a whole by `change_kv`."""
-    _routes: dict[tuple[str, bool], bytes] = field(default_factory=dict)
+    _routes: dict[tuple[str, bool, bool], bytes] = field(default_factory=dict)
     """Cache of encoded routes, valid while the table's generation equals `_routes_of`."""
     _routes_of: int = -1
     _recoveries: Recoveries = field(default_factory=Recoveries)
@@ -588,7 +603,8 @@ class Processor:
         if self._routes_of != self.table.generation:
             self._routes.clear()
             self._routes_of = self.table.generation
-        body = self._routes.get((topic, logical))
+        lists_down = bool(header.logical or header.key_map)
+        body = self._routes.get((topic, logical, lists_down))
         if body is None:
             found = self.table.route(topic) or self.table.route(resolve(self.table, topic))
             if found is None:
@@ -601,16 +617,10 @@ class Processor:
                     remark=f"No topic route info in name server for the topic: {topic}",
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
-            body = self._routes[topic, logical] = route(found, order, as_plain=None if logical else self.table)
-        if header.logical and (self.table.missing(topic) or self.table.retired(topic)):
-            absent = [group.name for group in self.table.missing(topic)] or UNSET
-            missing = _missing_queues(self.table, topic, request.now)
-            body = structs.replace(
-                TopicRouteData.from_json(body),
-                downGroups=absent,
-                missingQueues=[each for each in missing if each.waitMs] or UNSET,
-                vacatedQueues=[each for each in missing if not each.waitMs] or UNSET,
-            ).to_json()
+            body = route(found, order, as_plain=None if logical else self.table, lists_down=lists_down)
+            self._routes[topic, logical, lists_down] = body
+        if lists_down and (self.table.missing(topic) or self.table.retired(topic)):
+            body = _with_down_groups(TopicRouteData.from_json(body), self.table, topic, request.now).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: NamesrvRequest) -> bytes:

@@ -106,7 +106,7 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     KEEP_BYTES: (),
     KEEP_UNTIL_DONE: ("true",),
     KEEP_FOR_GROUP: (),
-    STRICT_ORDER: ("true",),
+    STRICT_ORDER: ("true", "false"),
     EXPIRATION: (),
     WINDOW: (),
 }

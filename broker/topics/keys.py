@@ -78,7 +78,7 @@ def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
 def route_flags(tables: Tables, topic: Topic) -> int:
     """Return the system flags for a topic's route, from which producers derive how keys map to queues."""
     flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG | STRICT_FLAG)
-    if STRICT_ORDER in topic.attributes:
+    if topic.attributes.get(STRICT_ORDER) == "true":
         flags |= STRICT_FLAG
     if topic.compacted:
         flags |= COMPACTED_FLAG | (OLD_KEYS_FLAG if is_old_topic(tables, topic) else 0)

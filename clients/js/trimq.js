@@ -42,6 +42,7 @@ const COMMIT_MS = 5_000;
 const PULL_COUNT = 32;
 const COMPACTED = 1 << 16; // bits of a route's topicSysFlag
 const OLD_KEYS = 1 << 17;
+const STRICT = 1 << 18;
 const BODY_MAX_BYTES = 4 * 1024 * 1024;
 
 const utf8 = new TextEncoder();
@@ -292,7 +293,7 @@ class Client {
     this.gateway = gateway;
     this.links = new Map();
     this.leaders = new Map(); // broker name → { addr, term }, from responses
-    this.routes = new Map(); // topic → { at, groups }
+    this.routes = new Map(); // topic → { at, groups, down }
     this.blobsRead = new Map(); // topic → a promise for when its Blobs have been read
     this.subscriptions = new Set();
     this.turn = Math.floor(Math.random() * 1024);
@@ -390,7 +391,7 @@ class Client {
     if (known && !fresh && Date.now() - known.at < REFRESH_MS) return known.groups;
     let response;
     try {
-      response = await this.requestNameServer(Code.ROUTE, { topic, acceptStandardJsonOnly: "true" });
+      response = await this.requestNameServer(Code.ROUTE, { topic, acceptStandardJsonOnly: "true", keyMap: "true" });
     } catch (error) {
       if (known) return known.groups; // a stale route is better than none
       throw error;
@@ -399,16 +400,8 @@ class Client {
     this.advertised = new Map(response.ext.advertised?.split(";").map((pair) => pair.split("=")));
     if (response.code === ResponseCode.TOPIC_NOT_EXIST) return known?.groups ?? null;
     if (response.code !== ResponseCode.OK) throw new TrimqError(response.remark, response.code);
-    const data = JSON.parse(text.decode(response.body));
-    const brokers = new Map(data.brokerDatas.map((broker) => [broker.brokerName, broker.brokerAddrs]));
-    const groups = data.queueDatas
-      .filter((queues) => brokers.has(queues.brokerName))
-      .map((queues) => ({
-        name: queues.brokerName, addresses: brokers.get(queues.brokerName), perm: queues.perm,
-        reads: queues.readQueueNums, writes: queues.writeQueueNums, flags: queues.topicSysFlag ?? 0,
-      }))
-      .sort((a, b) => (a.name < b.name ? -1 : 1));
-    this.routes.set(topic, { at: Date.now(), groups });
+    const { groups, down } = readRoute(JSON.parse(text.decode(response.body)));
+    this.routes.set(topic, { at: Date.now(), groups, down });
     return groups;
   }
 
@@ -420,15 +413,10 @@ class Client {
       this.#refreshSoon(topic);
     }
     if (!groups?.length) throw new TrimqError(`topic ${topic} does not exist, and automatic topic creation is off`);
-    const flags = groups.reduce((all, group) => all | group.flags, 0);
-    const key = pairs.__LITE_TOPIC ?? pairs.__SHARDINGKEY ?? (flags & COMPACTED ? pairs.KEYS : undefined);
-    const pinned = key !== undefined && (flags & (COMPACTED | OLD_KEYS)) === COMPACTED; // even to a read-only group
-    const queues = groups
-      .filter((group) => pinned || group.perm & 2)
-      .flatMap((group) => Array.from({ length: group.writes }, (_, id) => ({ group, id })));
+    const key = pairs.__LITE_TOPIC ?? pairs.__SHARDINGKEY ?? (flagsOf(groups) & COMPACTED ? pairs.KEYS : undefined);
+    if (key !== undefined) return placeKey(topic, { groups, down: this.routes.get(topic)?.down ?? [] }, String(key));
+    const queues = queuesOf(groups.filter(isWritable)).sort((a, b) => a.id - b.id || byName(a.group, b.group));
     if (!queues.length) throw new TrimqError(`topic ${topic} has no writable queue`);
-    if (key !== undefined) return queues[Math.abs(javaHash(String(key))) % queues.length];
-    queues.sort((a, b) => a.id - b.id || (a.group.name < b.group.name ? -1 : 1));
     return queues[this.turn++ % queues.length];
   }
 
@@ -461,7 +449,7 @@ class Client {
 
   /** Send a request to a replica group, retrying until the response code is in `done` or final, or `until` passes. */
   async call(name, code, ext, body, { until = Date.now() + this.timeout, done = OK_ONLY, requestTimeout = REQUEST_MS } = {}) {
-    let last = new ConnectionLost(`no known address for replica group ${name}`);
+    let last = new ConnectionLost(`replica group ${name} is down, or has no known address`);
     for (let pause = 20; ; pause = Math.min(pause * 2, 400)) {
       for (const address of this.#targets(name)) {
         const left = until - Date.now();
@@ -492,8 +480,8 @@ class Client {
   }
 
   async #refreshRoutesOf(name) {
-    for (const [topic, { groups }] of this.routes) {
-      if (groups.some((group) => group.name === name)) {
+    for (const [topic, { groups, down }] of this.routes) {
+      if ([...groups, ...down].some((group) => group.name === name)) {
         await this.route(topic, { fresh: true }).catch(() => {});
         return;
       }
@@ -781,6 +769,44 @@ export function averagely(queues, members, index) {
   const size = queues.length <= members ? 1 : Math.floor(queues.length / members) + (rest > 0 && index < rest ? 1 : 0);
   const start = rest > 0 && index < rest ? index * size : index * size + rest;
   return queues.slice(start, Math.min(start + size, queues.length));
+}
+
+const byName = (a, b) => (a.name < b.name ? -1 : 1);
+const isWritable = (group) => group.perm & 2;
+const flagsOf = (groups) => groups.reduce((all, group) => all | group.flags, 0);
+const queuesOf = (groups) => [...groups].sort(byName).flatMap((group) => Array.from({ length: group.writes }, (_, id) => ({ group, id })));
+
+/** Return the running replica groups of a route, and those that are down. A down group's `writes` is 0 if unknown. */
+function readRoute(data) {
+  const brokers = new Map(data.brokerDatas.map((broker) => [broker.brokerName, broker.brokerAddrs]));
+  const groups = data.queueDatas
+    .filter((queues) => brokers.has(queues.brokerName))
+    .map((queues) => ({
+      name: queues.brokerName, addresses: brokers.get(queues.brokerName), perm: queues.perm,
+      reads: queues.readQueueNums, writes: queues.writeQueueNums, flags: queues.topicSysFlag ?? 0,
+    }))
+    .sort(byName);
+  const down = [...(data.missingQueues ?? []), ...(data.vacatedQueues ?? [])]
+    .filter((queues) => !brokers.has(queues.brokerName))
+    .map((queues) => ({ name: queues.brokerName, writes: queues.writeQueueNums }));
+  return { groups, down };
+}
+
+/**
+ * Return the queue for an order key. A replica group that is down still counts, so that no other group's keys move.
+ * Its own keys go to the others at once, unless the topic is strict or compacted.
+ */
+function placeKey(topic, { groups, down }, key) {
+  const pick = (queues) => queues[Math.abs(javaHash(key)) % queues.length];
+  const pinned = (flagsOf(groups) & (COMPACTED | OLD_KEYS)) === COMPACTED; // even to a read-only group
+  const waits = pinned || flagsOf(groups) & STRICT;
+  const running = groups.filter((group) => pinned || isWritable(group));
+  const unknown = down.find((group) => !group.writes);
+  if (waits && unknown) throw new TrimqError(`cannot place the keys of topic ${topic} while replica group ${unknown.name} is down`);
+  const own = pick(queuesOf([...running, ...down]));
+  const queue = own && !waits && down.includes(own.group) ? pick(queuesOf(running)) : own;
+  if (!queue) throw new TrimqError(`topic ${topic} has no writable queue`);
+  return queue;
 }
 
 /** Java's String.hashCode, so that every client maps a key to the same queue. */

@@ -1,18 +1,19 @@
 """Every way to send a message with an order key. Each is a block that yields `send(key, text)`.
 
-Celery's broadcasts and `trimq.js` do not run in the simulator. Their own tests are in `tests/celery_transport` and
-`tests/interop`.
+`trimq.js` does not run in the simulator. `tests/interop/test_js_keys.py` gives it the routes of the same outages.
 """
 
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from hashlib import md5
+from types import SimpleNamespace
 
 import trio
 
 from tests.spec.grpc_calls import GrpcCaller
 from trimq import Message, Start, outbox
 from trimq.app import App
+from trimq.celery.session import Session
 from trimq.grpc import rocketmq_pb2 as pb
 
 SENDERS = {}
@@ -94,6 +95,14 @@ async def by_grpc(sim, topic, folder):
         await GrpcCaller(sim.clients(), "producer", "").send(message, 0)
 
     yield send
+
+
+@sender
+async def by_celery(sim, topic, folder):
+    """A broadcast, such as an event or a control command. It needs no thread and no connection of kombu's."""
+    async with sim.client() as mq, mq.producer() as producer, mq.pull() as reader:
+        session = Session(None, SimpleNamespace(names=None), mq, producer, reader)
+        yield lambda key, text: session.broadcast(topic, {"body": text}, key)
 
 
 async def prepare_dead_letters(mq, topic, keys, group):

@@ -12,15 +12,18 @@ from trimq import Start
 from trimq.admin.new_topic import new_topic
 from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import BadRequest, TrimqError
-from trimq.message.keys import KEYED_S, pick_by_key
+from trimq.message.keys import KEYED_S, STRICT_FLAG, pick_by_key
 
 KEYS = [f"account-{number * 7919:05}" for number in range(12)]
 WAIT_INSTEAD = {"idempotent_send", "ordered_task"}
 """Their keys never leave a replica group that is down."""
+LEAVE_AT_ONCE = {"celery"}
+"""Their keys go to any other replica group as soon as their own is down."""
 
 BROKEN = {
     "a group is down, and the name servers restart": {  # a new client cannot know that group's queues
-        f"{way} fails" for way in SENDERS.keys() - {"grpc", "idempotent_send"}
+        "celery misplaces",
+        *(f"{way} fails" for way in SENDERS.keys() - {"grpc", "idempotent_send", "celery"}),
     },
     ("new queues", 2): {f"{way} misplaces" for way in SENDERS.keys() - {"grpc"}},  # until its next route
 }
@@ -31,13 +34,16 @@ def key_map(queues):
 
 
 def rule(way, key, outage, queues):
-    """Return the queue of a key, and whether its send must succeed."""
+    """Return the queues that a key may go to, and whether its send must succeed."""
     place = pick_by_key(key_map(queues), key)
-    if place[0] != outage.down:
-        return place, True
+    others = [each for each in key_map(queues) if each[0] != outage.down]
+    if place in others:
+        return {place}, True
+    if way in LEAVE_AT_ONCE:
+        return set(others), True
     if outage.seconds < KEYED_S or way in WAIT_INSTEAD:
-        return place, False
-    return pick_by_key([each for each in key_map(queues) if each[0] != outage.down], key), True
+        return {place}, False
+    return {pick_by_key(others, key)}, True
 
 
 async def violations(cluster, folder, outage, queues):
@@ -75,11 +81,11 @@ async def violations(cluster, folder, outage, queues):
     async with sim.client() as mq, mq.pull() as reader:
         stored = {way: [each async for each in reader.iterate(way)] for way in SENDERS}
     for way, key, age in sends:
-        place, must_succeed = rule(way, key, outage, queues)
+        allowed, must_succeed = rule(way, key, outage, queues)
         places = {(each.queue.group, each.queue.id) for each in stored[way] if f"{age} {key}" in each.text}
         if (way, key, age) in acknowledged:
             assert places, f"{way} has lost a message"
-        if not places <= {place}:
+        if not places <= allowed:
             wrong.add(f"{way} misplaces")
         elif must_succeed and (way, key, age) not in acknowledged:
             wrong.add(f"{way} fails")
@@ -101,14 +107,73 @@ def test_all_senders_take_new_queues(after_s, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["send", "batch", "stream"])
-@pytest.mark.parametrize("how", ["kill", "freeze"])
-def test_a_key_that_moves_passes_no_send_that_waits_and_none_waits_for_good(way, how, tmp_path):
+def test_all_senders_take_the_queues_of_a_topic_that_is_created_again_in_fewer_groups(tmp_path):
+    ways = sorted(SENDERS.keys() - {"redrive"})
+
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq, AsyncExitStack() as stack:
+            senders = {way: await stack.enter_async_context(SENDERS[way](cluster.sim, way, tmp_path)) for way in ways}
+            for way in ways:
+                await mq.admin.create_topic(way, queues=2)
+                await senders[way](KEYS[0], "first")
+                await mq.admin.delete_topic(way)
+                await mq.admin.create_topic(way, queues=2, groups=[A])
+            await trio.sleep(ROUTE_REFRESH_S + 2)
+            sends = {(way, key): partial(senders[way], key, key) for way in ways for key in KEYS}
+            assert await succeeded(sends) == sends.keys()
+            await trio.sleep(1)
+            for way in ways:
+                assert list((await mq.admin.topic_info(way)).brokers) == [A], way
+
+    run(scenario)
+
+
+async def its_group_dies(cluster, group):
+    await cluster.machines[group][0].kill()
+
+
+async def its_group_freezes(cluster, group):
+    cluster.machines[group][0].pause()
+
+
+async def its_group_returns_after_the_move(cluster, group):
+    await its_group_dies(cluster, group)
+    await trio.sleep(KEYED_S + 12)
+    await cluster.machines[group][0].start()
+
+
+async def its_group_returns_after_the_name_servers_forgot_it(cluster, group):
+    await Outage(group, seconds=0, restarts_name_servers=True).begin(cluster)
+    await trio.sleep(KEYED_S + 2)
+    await cluster.machines[group][0].start()
+
+
+async def the_other_groups_die_and_its_own_returns(cluster, group):
+    await its_group_dies(cluster, group)
+    await trio.sleep(KEYED_S + 40)
+    for other in sorted(set(GROUPS) - {group}):
+        await its_group_dies(cluster, other)
+    await trio.sleep(6)
+    await cluster.machines[group][0].start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["send", "batch", "stream", "atomic_send"])
+@pytest.mark.parametrize(
+    "story",
+    [
+        its_group_dies,
+        its_group_freezes,
+        its_group_returns_after_the_move,
+        its_group_returns_after_the_name_servers_forgot_it,
+        the_other_groups_die_and_its_own_returns,
+    ],
+)
+def test_a_key_that_moves_passes_no_send_that_waits_and_none_waits_for_good(way, story, tmp_path):
     """A send is made every two seconds, with a timeout of 30 s."""
 
     async def scenario(cluster):
         key = next(key for key in KEYS if pick_by_key(key_map(2), key)[0] == B)
-        (machine,) = cluster.machines[B]
         acknowledged, ended = [], {}
 
         async def send(number):
@@ -123,18 +188,30 @@ def test_a_key_that_moves_passes_no_send_that_waits_and_none_waits_for_good(way,
             await trio.sleep(1)
         async with SENDERS[way](cluster.sim, "t", tmp_path) as send_text, trio.open_nursery() as nursery:
             await send(0)
-            machine.pause() if how == "freeze" else await machine.kill()
+            nursery.start_soon(story, cluster, B)
             for number in range(1, 130):  # a name server waits two minutes for a frozen broker
-                nursery.start_soon(send, number)
                 await trio.sleep(2)
+                nursery.start_soon(send, number)
         async with cluster.sim.client() as mq, mq.pull() as reader:
-            queues = await reader.queues("t")
-            stored = [
-                int(each.text) for queue in queues for each in (await reader.read(queue, 0, max=500, wait=0)).messages
-            ]
-        assert stored == sorted(stored)
+            for queue in await reader.queues("t"):
+                stored = [int(each.text) for each in (await reader.read(queue, 0, max=500, wait=0)).messages]
+                assert stored == sorted(stored)
         assert set(range(120, 130)) <= set(acknowledged)
         assert not [later for later in acknowledged for earlier in range(later) if ended[earlier] > ended[later]]
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_an_ordered_task_respects_that_strict_order_was_turned_off(tmp_path):
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            for is_strict in True, False:
+                async with SENDERS["ordered_task"](cluster.sim, "t", tmp_path) as send:
+                    await send("a key", "text")
+                await trio.sleep(1)
+                assert bool((await mq.instance.namesrv.route("t")).sys_flag & STRICT_FLAG) == is_strict
+                await mq.admin.update_topic("t", attributes="+order.strict=false")
 
     run(scenario)
 
@@ -142,7 +219,7 @@ def test_a_key_that_moves_passes_no_send_that_waits_and_none_waits_for_good(way,
 STRICT_CHANGES = {
     "update_topic": lambda admin, **force: admin.update_topic("t", queues=3, **force),
     "extend_topic": lambda admin, **force: admin.extend_topic("t", **force),
-    "create_topic": lambda admin: admin.create_topic("t", queues=2),
+    "create_topic": lambda admin: admin.create_topic("t", queues=3),
     "topic create --broker": lambda admin: new_topic(admin, "t", 2, {}, broker=B),
 }
 
@@ -161,7 +238,7 @@ def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(ch
             await mq.send("t", "text", order_key="a key")
             with pytest.raises(BadRequest, match="stop its senders"):
                 await STRICT_CHANGES[change](mq.admin)
-            await mq.admin.create_topic("t", queues=2, groups=[A])  # as a program does at each start
+            await mq.admin.create_topic("t", queues=2)  # as a program does at each start
             assert len(await mq.admin.topic_queues("t")) == 2
             if remedy == "wait":
                 async with mq.pop("t", group="g", start=Start.FIRST) as consumer:

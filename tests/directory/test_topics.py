@@ -61,7 +61,7 @@ FORGOTTEN = "a group is down, and the name servers restart"
 BROKEN = {
     **{("create", name): {"grpc"} for name in OUTAGES},  # its first send creates the topic in one group
     **{("create", name): CREATIONS.keys() - {"topic_create"} for name in DOWN},
-    ("create", FORGOTTEN): {"create_topic", "send_without_a_key"},
+    ("create", FORGOTTEN): {"create_topic", "send_without_a_key", "celery"},
     **{("change", name): {"add_queues", "create_again"} for name in (*DOWN, FORGOTTEN)},
     **{("use", name): USES.keys() - {"ordered_task"} for name in DOWN if OUTAGES[name].seconds > KEYED_S},
     ("use", FORGOTTEN): {"send_without_a_key"},

@@ -88,7 +88,9 @@ def _usage(path: str, command: click.Command) -> str:
             if COMMON & set(parameter.opts) and not parameter.required:
                 continue
             option = " \\| ".join([parameter.opts[0], *parameter.secondary_opts])
-            if not parameter.is_flag:
+            if isinstance(parameter.type, click.Choice) and list(parameter.type.choices) == ["on", "off"]:
+                option += " on\\|off"
+            elif not parameter.is_flag:
                 option += f" {parameter.opts[-1].rpartition('-')[2].upper()}{' ...' if parameter.multiple else ''}"
             words.append(option if parameter.required else f"[{option}]")
     return " ".join(words)

@@ -6,18 +6,73 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import trio
 
-from trimq import Queue
-from trimq.client.partitioner import pick_by_key
+from tests.directory.site import GROUPS, OUTAGES, run
+from trimq.admin.placement import Placement
+from trimq.message.keys import pick_by_key
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+
+pytestmark = [pytest.mark.interop, pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")]
 
 SOURCE = Path(__file__).resolve().parents[2] / "clients/js/trimq.js"
 KEYS = ["order-1", "茶", "🍵", "a long key whose hash overflows", "polygenelubricants"]  # the last has the lowest hash
+KEYS += [f"account-{number * 7919}" for number in range(12)]
+TOPICS = "plain", "strict", "compacted", "logical"
+
+PAGE = """
+const client = new Client([], gatewayOf, 1000), places = {};
+client.requestNameServer = async (_, ext) => ({ code: 0, ext: {}, body: utf8.encode(ext.keyMap && routes[ext.topic]) });
+client.call = async (_, __, ext) => ({ ext: { queueId: ext.e } });
+for (const topic in routes) {
+  const sends = keys.map((orderKey) => client.send(topic, "", { orderKey }));
+  places[topic] = await Promise.all(sends.map((send) => send.then((sent) => [sent.broker, sent.queue], () => null)));
+}
+await client.close();
+console.log(JSON.stringify(places));
+"""
 
 
-@pytest.mark.interop
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
-def test_keys_select_the_same_queues():
-    script = f"{SOURCE.read_text(encoding='utf-8')}\nconsole.log(JSON.stringify({json.dumps(KEYS)}.map(javaHash)));"
-    hashes = json.loads(subprocess.check_output(["node", "--input-type=module"], input=script.encode()))
-    queues = tuple(Queue("t", "a", number) for number in range(6))
-    assert [abs(each) % 6 for each in hashes] == [pick_by_key(queues, key).id for key in KEYS]
+async def routes_during(cluster, outage):
+    """Return what a name server of the simulated cluster tells trimq.js."""
+    async with cluster.sim.client() as mq:
+        for topic in "plain", "strict", "compacted":
+            await mq.admin.create_topic(topic, queues=2, compacted=topic == "compacted")
+        placement = await Placement.of(mq.admin.session, "logical")
+        await placement.change(await placement.spread(6))
+        await trio.sleep(1)
+        await mq.admin.update_topic("strict", attributes="+order.strict=true")
+        await trio.sleep(1)
+    await outage.begin(cluster)
+    async with cluster.sim.client() as mq:
+        ext = {"acceptStandardJsonOnly": "true", "keyMap": "true"}
+        requests = {
+            name: Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={**ext, "topic": name}) for name in TOPICS
+        }
+        return {name: (await mq.instance.namesrv.request(each)).body.decode() for name, each in requests.items()}
+
+
+def places_by_js(routes):
+    inputs = f"const routes = {json.dumps(routes)}, keys = {json.dumps(KEYS)};"
+    script = "\n".join([SOURCE.read_text(encoding="utf-8"), inputs, PAGE])
+    found = json.loads(subprocess.check_output(["node", "--input-type=module"], input=script.encode()))
+    return {topic: [place and tuple(place) for place in places] for topic, places in found.items()}
+
+
+@pytest.mark.parametrize("name", OUTAGES)
+def test_keys_select_the_same_queues(name):
+    outage = OUTAGES[name]
+    places = places_by_js(run(lambda cluster: routes_during(cluster, outage)))
+    queues = [(group, number) for group in GROUPS for number in range(2)]
+    running = [queue for queue in queues if queue[0] != outage.down]
+    own = [pick_by_key(queues, key) for key in KEYS]
+
+    assert [number for _, number in places["logical"]] == [pick_by_key(range(6), key) for key in KEYS]
+    if outage.down and outage.restarts_name_servers:  # nobody knows that group's queues
+        assert places["strict"] == places["compacted"] == [None] * len(KEYS)
+        assert set(places["plain"]) <= set(running)
+    else:
+        assert places["strict"] == places["compacted"] == own
+        moved = [queue if queue in running else pick_by_key(running, key) for key, queue in zip(KEYS, own, strict=True)]
+        assert places["plain"] == moved

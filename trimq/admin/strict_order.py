@@ -32,5 +32,5 @@ async def check_keys_may_move(
         if max(first, min(offsets, default=0)) < end:
             raise BadRequest(
                 f"topic {topic} keeps strict order and has unfinished messages, which other queues would reorder",
-                advice="stop its senders and wait until its consumers have finished, or force the change",
+                advice="stop its senders and wait until its consumers have finished, or force an update or extension",
             )

@@ -20,6 +20,7 @@ from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.message.keys import STRICT_FLAG
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic, reply_topic
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
@@ -244,7 +245,10 @@ class TopicAdmin(AdminBase):
             )
         if groups is None and len(chosen) > 1:
             chosen = await not_drained(self._routed, chosen) or chosen
-        if kept := await self._groups_with_keys(name):
+        known_route = await self._instance.namesrv.route(name)
+        if groups is None and known_route is not None and known_route.sys_flag & STRICT_FLAG:
+            chosen = [group for group in chosen if known_route.group(group)] or chosen  # more would move its keys
+        if kept := await self._groups_with_keys(known_route):
             if groups is not None and not kept >= set(chosen):
                 raise BadRequest(
                     f"topic {name} is compacted, so its keys cannot move out of {', '.join(sorted(kept))}",
@@ -285,11 +289,10 @@ class TopicAdmin(AdminBase):
         if problem := catalog.kind_conflict(name, catalog.topic_kind(wanted, logical=False), kinds):
             raise BadRequest(problem, advice="")
 
-    async def _groups_with_keys(self, name: str) -> set[str]:
+    async def _groups_with_keys(self, route: Route | None) -> set[str]:
         """Return the replica groups of a non-empty compacted topic. Adding one would map its keys to other queues."""
-        route = await self._instance.namesrv.route(name)
         if route is not None and route.compacted:
-            await self._instance.routes.refresh(name)
+            await self._instance.routes.refresh(route.topic)
             for queue in route.read_queues:
                 if await BrokerApi(self._instance).end_offset(queue):
                     return {group.name for group in route.groups}

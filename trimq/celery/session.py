@@ -197,16 +197,17 @@ class Session:
         """
         key = tag or topic
         message = Message(topic=topic, body=pack(envelope), tag=tag, order_key=key, flag=FLAG)
-        await self.topics.ensure(topic)
+        route = await self.topics.ensure(topic)
         queues = await self._producer.queues(topic)
-        preferred = pick_by_key(queues, key)
+        preferred = pick_by_key(route.key_queues or queues, key)
 
         async def send(group: str) -> None:
             in_group = [queue for queue in queues if queue.group == group]
             queue = preferred if group == preferred.group else pick_by_key(in_group, key)
             await self._producer.send(replace(message), queue=queue)  # a message that was sent keeps its queue
 
-        await self.topics.outages.on_first([preferred.group, *(queue.group for queue in queues)], send)
+        groups = sorted((queue.group for queue in queues), key=lambda group: group != preferred.group)
+        await self.topics.outages.on_first(groups, send)
 
     async def positions(self, topic: str, group: str) -> dict[Queue, tuple[int, int]]:
         """Return the consumer group's oldest unacknowledged offset and its lag, by queue, including retry queues."""

@@ -8,13 +8,13 @@ reports whether the message may have been stored. Default deadlines need no time
 from __future__ import annotations
 
 from collections import deque
-from itertools import chain
 
 import anyio
 import anyio.abc
 
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
+from trimq.client.key_moves import KeyMoves
 from trimq.client.model import Queue, Receipt
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioners
@@ -23,7 +23,6 @@ from trimq.client.sender import Sender, forget_queue
 from trimq.client.timing import EventLoop
 from trimq.client.tracing import Tracer
 from trimq.errors import NoRoute, NotStored, SendUnknown, TrimqError
-from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.reasons import Reason
 
@@ -48,7 +47,7 @@ class InFlight:
     def __init__(
         self, instance: Instance, options: ProducerOptions, tasks: anyio.abc.TaskGroup, tracer: Tracer | None
     ) -> None:
-        self.partitioners = Partitioners(instance, self._is_healthy, self._is_quick, self._waits_in)
+        self.partitioners = Partitioners(instance, self._is_healthy, self._is_quick)
         self._instance = instance
         self._options = options
         self._tasks = tasks
@@ -63,7 +62,7 @@ class InFlight:
         """Messages and explicit batches that wait for capacity, in call order."""
         self._rest: anyio.Event | None = None
         """The event on which `run` sleeps while the producer is idle. The next message sets it."""
-        self.rerouter = Rerouter(
+        self._rerouter = Rerouter(
             instance,
             self.partitioners,
             tasks,
@@ -71,6 +70,7 @@ class InFlight:
             not_entered=lambda: (slot for unit in self._wait_queue for slot in unit),
             put=self._put,
         )
+        self._key_moves = KeyMoves(self.partitioners, self._put_or_hold)
         self._numbered = 0
         self.loop = EventLoop()
         self._closed = False
@@ -112,15 +112,18 @@ class InFlight:
         if not unit[0].pinned and (partitioner := self.partitioners.known.get(queue.topic)) is not None:
             queue = self.partitioners.take(partitioner, len(unit), self._entered)
         driver = self._drivers.get(queue.group) or self._driver(queue)
-        hold = self.rerouter.held.get(queue.topic)
+        hold = self._rerouter.held.get(queue.topic)
+        held = None if hold is None else hold.slots
+        if self._key_moves.blocked and self._key_moves.must_wait(unit[0]):
+            held = self._key_moves.held
         for slot in unit:
             slot.queue = queue
             slot.entered = True
             slot.number = self._numbered = self._numbered + 1
-            if hold is None:
+            if held is None:
                 driver.accumulator.put(slot)
             else:
-                hold.slots.append(slot)
+                held.append(slot)
             self._entered += 1
             self._bytes_entered += slot.message.size
             if slot.stream is not None:
@@ -163,7 +166,7 @@ class InFlight:
             moved_on=self.partitioners.moved_on,
             reassign=self._reassign,
             refused_here=self._refused_here,
-            no_such_queue=self.rerouter.refused,
+            no_such_queue=self._rerouter.refused,
             loop=self.loop,
         )
         self._tasks.start_soon(driver.run)
@@ -187,36 +190,26 @@ class InFlight:
             driver.accumulator.put_back(staying)
             driver.wake()
 
-    def _key_of(self, slot: Slot) -> str | None:
-        partitioner = self.partitioners.known.get(slot.queue.topic)
-        return None if partitioner is None else partitioner.key_of(slot.message.placed_as or slot.message.message)
+    def route_changed(self, topic: str) -> None:
+        """Switch to a topic's new route."""
+        before = self.partitioners.known.get(topic)
+        self._rerouter.route_changed(topic)
+        if self.partitioners.known.get(topic) is not before:
+            for unit in self._wait_queue:
+                self._key_moves.place(unit[0])
+            self._follow_keys()
 
-    def _waits_in(self, queue: Queue, key: str) -> bool:
-        """Return whether a message with this key has no outcome yet in a queue."""
-        driver = self._drivers.get(queue.group)
-        slots = chain(driver.accumulator.everything() if driver else (), self.rerouter.slots(), *self._wait_queue)
-        return any(slot.queue == queue and slot.outcome is None and self._key_of(slot) == key for slot in slots)
+    def _follow_keys(self) -> None:
+        self._key_moves.update((driver.accumulator for driver in self._drivers.values()), self._rerouter.slots())
 
-    def _follow_keys(self, driver: Sender) -> None:
-        """Move the waiting messages whose keys have left this replica group, except behind one that must stay."""
-        known, accumulator = self.partitioners.known, driver.accumulator
-        vacated = {
-            queue for queue in accumulator.queues if queue.topic in known and known[queue.topic].has_vacated(queue)
-        }
-        if not vacated:
-            return
-        sent = [slot for request in accumulator.unsettled for slot in request.slots if slot.outcome is None]
-        staying = {(slot.queue, self._key_of(slot)) for slot in sent}
-
-        def may_move(slot: Slot) -> bool:
-            place = slot.queue, self._key_of(slot)
-            if slot.queue not in vacated or place[1] is None or slot.explicit or slot.again or slot.target:
-                staying.add(place)
-            return place not in staying
-
-        for slot in accumulator.take(may_move):
-            slot.queue = pick_by_key(known[slot.queue.topic].substitutes, self._key_of(slot) or "")
+    def _put_or_hold(self, slot: Slot) -> None:
+        if (hold := self._rerouter.held.get(slot.queue.topic)) is None:
             self._put(slot)
+        else:
+            hold.slots.append(slot)
+
+    def _held(self) -> list[Slot]:
+        return [*self._rerouter.slots(), *self._key_moves.held]
 
     def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
         """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
@@ -229,7 +222,7 @@ class InFlight:
                 slot.queue = other
                 self._put(slot)
             elif may_have_left and slot.target is None:  # an atomic send stays in its replica group
-                self.rerouter.refused([slot], error)
+                self._rerouter.refused([slot], error)
             else:
                 slot.settle(error)
 
@@ -337,10 +330,11 @@ class InFlight:
                 driver.check_at(now)
                 for slot in driver.accumulator.expired(now):
                     self.give_up(slot, "timed out waiting for a response")
-                if not driver.healthy:
-                    self._follow_keys(driver)
-            for slot in [each for each in self.rerouter.slots() if each.deadline <= now]:
-                self.give_up(slot, "timed out waiting for a new route")
+            for slot in self._held():
+                if slot.deadline <= now:
+                    self.give_up(slot, "timed out waiting for a new route, or for an earlier message with its key")
+            if self._key_moves.blocked:
+                self._follow_keys()
             while self._wait_queue and self._wait_queue[0][0].deadline <= now and self._wait_queue[0][0].stream is None:
                 self.give_up(
                     self._wait_queue[0][0],
@@ -354,7 +348,7 @@ class InFlight:
         for unit in list(self._wait_queue):
             self.give_up(unit[0], "the producer was closed")
         self._wait_queue.clear()
-        for slot in list(self.rerouter.slots()):
+        for slot in self._held():
             self.give_up(slot, "the producer was closed")
         for driver in self._drivers.values():
             for slot in driver.accumulator.everything():

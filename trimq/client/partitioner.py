@@ -71,7 +71,6 @@ class Partitioner:
 
     __slots__ = (
         "_has_warned",
-        "_waits_in",
         "compacted",
         "current",
         "given",
@@ -85,15 +84,11 @@ class Partitioner:
         "unknown",
     )
 
-    def __init__(
-        self, route: Route, *, start: int, waits_in: Callable[[Queue, str], bool], provisional_until: float = 0.0
-    ) -> None:
+    def __init__(self, route: Route, *, start: int, provisional_until: float = 0.0) -> None:
         """Raises `NoRoute` if the route has no writable queue."""
         self.unknown = route.unknown
         """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
         self._has_warned = False
-        self._waits_in = waits_in
-        """Returns whether a message with a key has no outcome yet in a queue."""
         self.sys_flag = route.sys_flag
         self.compacted = route.compacted
         self.sorted = _writable(route)
@@ -119,13 +114,14 @@ class Partitioner:
     def logical(self) -> bool:
         return self.sorted[0].group == LOGICAL_GROUP
 
+    def is_for(self, route: Route) -> bool:
+        """Return whether a route would place every message as this does."""
+        shown = route.write_queues, route.key_queues, route.substitutes, route.sys_flag
+        return shown == (self.sorted, self.keyed, self.substitutes, self.sys_flag)
+
     def has(self, queue: Queue) -> bool:
         """Return whether messages may still be placed in this queue."""
         return queue in self.sorted or queue in self.keyed
-
-    def has_vacated(self, queue: Queue) -> bool:
-        """Return whether a queue's keys go to substitutes, because its replica group has been down for long."""
-        return bool(self.substitutes) and queue in self.keyed and queue not in self.substitutes
 
     def advance(self) -> Queue:
         """Advance to the next queue and return it."""
@@ -145,12 +141,7 @@ class Partitioner:
             return self.current
         if self.unknown:
             raise keys_are_unplaced(message.topic, *self.unknown)
-        queue = place_key(self.keyed, self.substitutes, key)
-        if self.substitutes:
-            own = pick_by_key(self.keyed, key)
-            if own != queue and self._waits_in(own, key):
-                return own  # it must not overtake that message, and moves with it
-        return queue
+        return place_key(self.keyed, self.substitutes, key)
 
     def atomic_key_of(self, message: Message) -> str | None:
         """Like `key_of`, for a message in an atomic send."""
@@ -193,14 +184,9 @@ class Partitioners:
     """One producer's partitioners, by topic. Each is created by the first send and renewed when the route changes."""
 
     def __init__(
-        self,
-        instance: Instance,
-        is_healthy: Callable[[Queue], bool],
-        is_quick: Callable[[Queue], bool],
-        waits_in: Callable[[Queue, str], bool],
+        self, instance: Instance, is_healthy: Callable[[Queue], bool], is_quick: Callable[[Queue], bool]
     ) -> None:
         self._instance = instance
-        self._waits_in = waits_in
         self._is_quick = is_quick
         """Returns whether a queue's sender is healthy and has been responding promptly."""
         self._is_healthy = is_healthy
@@ -280,8 +266,7 @@ class Partitioners:
         start = self._instance.rng.randrange(len(queues))
         if topic not in self.known:
             self._instance.routes.want(topic)
-        partitioner = Partitioner(route, start=start, waits_in=self._waits_in, provisional_until=until)
-        self.known[topic] = partitioner
+        partitioner = self.known[topic] = Partitioner(route, start=start, provisional_until=until)
         for enter in self.awaited.pop(topic, ()):
             enter(partitioner)
         return partitioner
@@ -337,18 +322,12 @@ class Partitioners:
         if queues and partitioner.unknown:
             self._open(topic, route, exists=True)
             return
-        shown = queues, route.key_queues, route.substitutes, route.sys_flag
-        if not queues or shown == (
-            partitioner.sorted,
-            partitioner.keyed,
-            partitioner.substitutes,
-            partitioner.sys_flag,
-        ):
+        if not queues or partitioner.is_for(route):
             return
         provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:
             return  # the topic is still being created, one replica group at a time
-        self.known[topic] = Partitioner(route, start=partitioner.index, waits_in=self._waits_in)
+        self.known[topic] = Partitioner(route, start=partitioner.index)
 
     async def leave(self, queues: Collection[Queue]) -> bool:
         """Refresh the routes after these queues' replica group has reported a missing topic.

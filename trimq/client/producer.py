@@ -608,7 +608,7 @@ async def open_producer(instance: Instance, options: ProducerOptions) -> AsyncIt
         instance.add_producer(options.group)
         check = options.check
         stop_checking = instance.feature(Checks).add(options.group, check) if check is not None else None
-        stop_watching = instance.routes.watch(producer._in_flight.rerouter.route_changed)
+        stop_watching = instance.routes.watch(producer._in_flight.route_changed)
         tasks.start_soon(producer._in_flight.run)
         try:
             yield producer

@@ -27,6 +27,8 @@ class KeyMap:
     """Those that are down, and whose queues no route has shown. Without them, no key can be placed."""
     unlisted: frozenset[str] = field(default=frozenset(), compare=False)
     """The awaited groups that the name server does not mention. They may be down, or may have left the topic."""
+    lists_down: bool = field(default=False, compare=False)
+    """Whether the name server names every group that is down. One that it omits then does not have the topic."""
     deadlines: Mapping[str, float] = field(default_factory=dict, compare=False)
     """For each group that is down, the time until which its keys wait."""
 
@@ -48,6 +50,7 @@ class KeyMap:
             awaited=frozenset(each.brokerName for each in known if each.waitMs),
             vacated=frozenset(each.brokerName for each in known if not each.waitMs),
             unknown=tuple(each.brokerName for each in down if not each.writeQueueNums),
+            lists_down=isinstance(route.downGroups, list),
             deadlines={each.brokerName: now + each.waitMs / 1000 for each in down},
         )
 
@@ -65,7 +68,7 @@ class KeyMap:
             if group in self.shares or not count:
                 continue
             if group not in self.unknown:
-                if has_changed:  # the keys move anyway, as when the topic has been created anew
+                if self.lists_down or has_changed:  # other queues move the keys anyway
                     continue
                 deadlines[group] = before.deadlines.get(group, now + KEYED_S)
             if now < deadlines[group]:
@@ -76,6 +79,7 @@ class KeyMap:
             awaited=self.awaited.union(kept.keys() - vacated),
             vacated=self.vacated | vacated,
             unlisted=frozenset(kept).difference(self.unknown),
+            lists_down=self.lists_down,
             deadlines={group: at for group, at in deadlines.items() if group in kept or group in self.shares},
         )
 

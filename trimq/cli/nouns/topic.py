@@ -204,7 +204,11 @@ def create(
 @click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
 @click.option("--idempotency-window", metavar="DURATION", help="Remember idempotency keys for this long, up to 1d.")
-@click.option("--strict-order", type=click.Choice(["on", "off"]), help="Keep keys in their queues through any outage.")
+@click.option(
+    "--strict-order",
+    type=click.Choice(["on", "off"]),
+    help="Keep keys in their queues through any outage.",
+)
 @_force
 @broker_option
 @common_options
@@ -233,7 +237,7 @@ def update(
         raise click.UsageError("--idempotency-window needs a duration such as 10m or 1d")
     edits = [] if idempotency_window is None else [f"+{WINDOW}={idempotency_window}"]
     if strict_order is not None:
-        edits.append(f"+{STRICT_ORDER}=true" if strict_order == "on" else f"-{STRICT_ORDER}")
+        edits.append(f"+{STRICT_ORDER}={'true' if strict_order == 'on' else 'false'}")
     perm = None if permission is None else PERMISSIONS[permission]
 
     async def change(admin: Admin) -> list[Outcome]:

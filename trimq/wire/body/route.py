@@ -103,7 +103,7 @@ class MappingDetail(MappingInfo, frozen=True, kw_only=True):
 class TopicRouteData(Body, frozen=True, kw_only=True):
     brokerDatas: list[BrokerData] = []
     downGroups: Optional[list[str]] = UNSET
-    """A trimq extension: the replica groups that are down and may have the topic."""
+    """A trimq extension: the replica groups that are down and may have the topic. Unset if it may not know."""
     filterServerTable: dict[str, list[str]] = {}
     missingQueues: Optional[list[MissingQueues]] = UNSET
     """A trimq extension, sent only to trimq's clients and brokers."""

@@ -35,7 +35,10 @@ KEEP_FOR_GROUP = "reserve.for.group"
 KEEP_UNTIL_DONE = "reserve.until.done"
 """A trimq topic attribute. If it is `true`, unfinished messages are not deleted for their age or for disk space."""
 STRICT_ORDER = "order.strict"
-"""A trimq topic attribute. If it is `true`, order keys wait for a replica group however long that is down."""
+"""A trimq topic attribute. If it is `true`, order keys wait for a replica group however long that is down.
+
+An ordered task sets it unless it is `false`.
+"""
 
 LOGICAL_QUEUES_MAX = 1_024
 

@@ -42,6 +42,8 @@ class GetRouteHeader(Header, frozen=True, kw_only=True):
     accept_standard_json_only: bool | None = None
     logical: bool | None = None
     """trimq extension: the client supports `topicQueueMappingByBroker`."""
+    key_map: bool | None = None
+    """trimq extension: the client wants the queues of the replica groups that are down, which `logical` implies."""
 
 
 class LogicalHeader(Header, frozen=True, kw_only=True):
