@@ -218,7 +218,8 @@ def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQu
     running = table.route(topic)
     is_pinned = running is not None and any(keys_wait(queues.sys_flag) for _, queues in running.queues)
     found = []
-    for group in (*table.missing(topic), *table.retired(topic)):
+    retired = [group for group in table.retired(topic) if now < group.since + KEYED_S]  # `expire` may be late
+    for group in (*table.missing(topic), *retired):
         wait_ms = max(0, round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000))
         queues = group.topics.get(topic)
         if queues is None:

@@ -54,8 +54,8 @@ from tests.sim.bug import SEEDS_MAX, Bug, find, replaced
 from tests.sim.features.planted import FEATURE_BUGS, MOVE_BUGS
 from tests.sim.plan import IN_TURN, Plan, with_resends
 from tests.sim.world import World
-from trimq.client.in_flight import Producer
 from trimq.client.options import ProducerOptions
+from trimq.client.producer import Producer
 from trimq.errors import NotStored
 from trimq.sim.deterministic import HOST
 

@@ -91,9 +91,11 @@ async def a_message(cluster, mq):
 
 
 async def some_keys(cluster, mq):
+    """Send new keys to both replica groups. They differ in the last digit alone, so they fill every queue."""
+    stem = trio.current_time()
     async with cluster.connect() as sender:
-        for _ in range(8):
-            await sender.send("pay", b"x", idempotency_key=str(trio.current_time()))
+        for number in range(8):
+            await sender.send("pay", b"x", idempotency_key=f"{stem}-{number}")
     await mq.admin.purge_topic("pay")
 
 

@@ -204,11 +204,7 @@ def create(
 @click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
 @click.option("--idempotency-window", metavar="DURATION", help="Remember idempotency keys for this long, up to 1d.")
-@click.option(
-    "--strict-order",
-    type=click.Choice(["on", "off"]),
-    help="Keep keys in their queues through any outage.",
-)
+@click.option("--strict-order", type=click.Choice(["on", "off"]), help="Keep keys in their queues through any outage.")
 @_force
 @broker_option
 @common_options
