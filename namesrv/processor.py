@@ -17,6 +17,7 @@ as text, other clients parse strictly, and Java accepts this as well as its own 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -184,7 +185,7 @@ def route(
     mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
     data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
-        downGroups=[] if lists_down else UNSET,
+        listsDown=lists_down or UNSET,
         queueDatas=[
             QueueData(
                 brokerName=name,
@@ -207,7 +208,7 @@ def _with_down_groups(data: TopicRouteData, table: RouteTable, topic: str, now: 
     missing = _missing_queues(table, topic, now)
     return structs.replace(
         data,
-        downGroups=[group.name for group in table.missing(topic)],
+        downGroups=[group.name for group in table.missing(topic)] or UNSET,
         missingQueues=[each for each in missing if each.waitMs] or UNSET,
         vacatedQueues=[each for each in missing if not each.waitMs] or UNSET,
     )
@@ -416,6 +417,7 @@ class Processor:
     _with_accounts: dict[tuple[str, str], str] = field(default_factory=dict)
     """(Broker name, address) → cluster, of the replicas that registered as having accounts."""
     _warned_of_namespace: bool = False
+    _first_request_at: float = math.inf
 
     def change_kv(self, kv: KVConfig) -> None:
         self.kv = kv
@@ -423,6 +425,7 @@ class Processor:
 
     def process(self, request: NamesrvRequest) -> Response:
         """Handle one request. Invalid content gets an error response and never raises."""
+        self._first_request_at = min(self._first_request_at, request.now)
         command = request.command
         handler = _HANDLERS.get(command.code)
         if handler is None:
@@ -604,7 +607,8 @@ class Processor:
         if self._routes_of != self.table.generation:
             self._routes.clear()
             self._routes_of = self.table.generation
-        lists_down = bool(header.logical or header.key_map)
+        wants_down = bool(header.logical or header.key_map)
+        lists_down = wants_down and request.now >= self._first_request_at + KEYED_S  # until then, a group may be unseen
         body = self._routes.get((topic, logical, lists_down))
         if body is None:
             found = self.table.route(topic) or self.table.route(resolve(self.table, topic))
@@ -620,7 +624,7 @@ class Processor:
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
             body = route(found, order, as_plain=None if logical else self.table, lists_down=lists_down)
             self._routes[topic, logical, lists_down] = body
-        if lists_down and (self.table.missing(topic) or self.table.retired(topic)):
+        if wants_down and (self.table.missing(topic) or self.table.retired(topic)):
             body = _with_down_groups(TopicRouteData.from_json(body), self.table, topic, request.now).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 

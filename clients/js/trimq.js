@@ -38,6 +38,7 @@ const CONNECT_MS = 3_000;
 const REQUEST_MS = 5_000;
 const HOLD_MS = 15_000;
 const REFRESH_MS = 30_000;
+const RECHECK_MS = 1_000;
 const COMMIT_MS = 5_000;
 const PULL_COUNT = 32;
 const COMPACTED = 1 << 16; // bits of a route's topicSysFlag
@@ -293,7 +294,7 @@ class Client {
     this.gateway = gateway;
     this.links = new Map();
     this.leaders = new Map(); // broker name → { addr, term }, from responses
-    this.routes = new Map(); // topic → { at, groups, down }
+    this.routes = new Map(); // topic → { until, groups, down }
     this.blobsRead = new Map(); // topic → a promise for when its Blobs have been read
     this.subscriptions = new Set();
     this.turn = Math.floor(Math.random() * 1024);
@@ -388,7 +389,7 @@ class Client {
   /** Return the replica groups that host a topic, or null if it does not exist. */
   async route(topic, { fresh = false } = {}) {
     const known = this.routes.get(topic);
-    if (known && !fresh && Date.now() - known.at < REFRESH_MS) return known.groups;
+    if (known && !fresh && Date.now() < known.until) return known.groups;
     let response;
     try {
       response = await this.requestNameServer(Code.ROUTE, { topic, acceptStandardJsonOnly: "true", keyMap: "true" });
@@ -401,7 +402,10 @@ class Client {
     if (response.code === ResponseCode.TOPIC_NOT_EXIST) return known?.groups ?? null;
     if (response.code !== ResponseCode.OK) throw new TrimqError(response.remark, response.code);
     const { groups, down } = readRoute(JSON.parse(text.decode(response.body)));
-    this.routes.set(topic, { at: Date.now(), groups, down });
+    const before = known ? [...known.groups.filter(isWritable), ...known.down] : [];
+    const isIncomplete = down.some((group) => !group.writes); // the name server has restarted
+    for (const group of down) group.writes ||= before.find((each) => each.name === group.name)?.writes ?? 0;
+    this.routes.set(topic, { until: Date.now() + (isIncomplete ? RECHECK_MS : REFRESH_MS), groups, down });
     return groups;
   }
 

@@ -113,6 +113,7 @@ def test_all_senders_take_the_queues_of_a_topic_that_is_created_again_in_fewer_g
     async def scenario(cluster):
         async with cluster.sim.client() as mq, AsyncExitStack() as stack:
             senders = {way: await stack.enter_async_context(SENDERS[way](cluster.sim, way, tmp_path)) for way in ways}
+            await trio.sleep(KEYED_S)  # before that, a name server cannot tell an absent group from one that is down
             for way in ways:
                 await mq.admin.create_topic(way, queues=2)
                 await senders[way](KEYS[0], "first")

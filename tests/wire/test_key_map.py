@@ -2,6 +2,7 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from trimq.message.keys import KEYED_S, pick_by_key, place_key
 from trimq.wire.body.route import MissingQueues, QueueData, TopicRouteData
@@ -65,6 +66,11 @@ def test_a_group_that_the_name_server_omits_stays_for_a_minute():
     assert places(seen(WHOLE, (10, short), (9 + KEYED_S, short))) == AS_EVER
     assert seen(WHOLE, (10, short), (10 + KEYED_S, short)) == seen((0, short))
     assert seen(WHOLE, (10, short)).without("c") == seen((0, short))
+
+
+def test_a_group_is_forgotten_at_once_if_the_name_server_would_have_listed_it():
+    short = route(a=4, b=4)
+    assert seen(WHOLE, (10, structs.replace(short, listsDown=True))) == seen((0, short))
 
 
 def test_the_return_of_one_group_does_not_shorten_the_wait_for_another():

@@ -28,7 +28,7 @@ class KeyMap:
     unlisted: frozenset[str] = field(default=frozenset(), compare=False)
     """The awaited groups that the name server does not mention. They may be down, or may have left the topic."""
     lists_down: bool = field(default=False, compare=False)
-    """Whether the name server names every group that is down. One that it omits then does not have the topic."""
+    """Whether the name server names every group that has just gone down. One that it omits lacks the topic."""
     deadlines: Mapping[str, float] = field(default_factory=dict, compare=False)
     """For each group that is down, the time until which its keys wait."""
 
@@ -50,7 +50,7 @@ class KeyMap:
             awaited=frozenset(each.brokerName for each in known if each.waitMs),
             vacated=frozenset(each.brokerName for each in known if not each.waitMs),
             unknown=tuple(each.brokerName for each in down if not each.writeQueueNums),
-            lists_down=isinstance(route.downGroups, list),
+            lists_down=route.listsDown is True,
             deadlines={each.brokerName: now + each.waitMs / 1000 for each in down},
         )
 

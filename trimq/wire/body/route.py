@@ -103,8 +103,10 @@ class MappingDetail(MappingInfo, frozen=True, kw_only=True):
 class TopicRouteData(Body, frozen=True, kw_only=True):
     brokerDatas: list[BrokerData] = []
     downGroups: Optional[list[str]] = UNSET
-    """A trimq extension: the replica groups that are down and may have the topic. Unset if it may not know."""
+    """A trimq extension: the replica groups that are down and may have the topic."""
     filterServerTable: dict[str, list[str]] = {}
+    listsDown: Optional[bool] = UNSET
+    """A trimq extension: the name server has run for long enough to name every group that has just gone down."""
     missingQueues: Optional[list[MissingQueues]] = UNSET
     """A trimq extension, sent only to trimq's clients and brokers."""
     orderTopicConf: Optional[str] = UNSET
