@@ -63,9 +63,10 @@ BROKEN = {
     **{("create", name): CREATIONS.keys() - {"topic_create"} for name in DOWN},
     ("create", FORGOTTEN): {"create_topic", "send_without_a_key", "celery"},
     **{("change", name): {"add_queues", "create_again"} for name in (*DOWN, FORGOTTEN)},
+    **{("use", name): {"celery"} for name in DOWN},  # it creates a topic without a route in the groups that run
     **{("use", name): USES.keys() - {"ordered_task"} for name in DOWN if OUTAGES[name].seconds > KEYED_S},
-    ("use", FORGOTTEN): {"send_without_a_key"},
-    "race": USES.keys() - {"ordered_task"},
+    ("use", FORGOTTEN): {"send_without_a_key", "celery"},
+    "race": USES.keys() - {"ordered_task", "celery"},
 }
 
 

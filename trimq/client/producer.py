@@ -6,7 +6,7 @@ follows:
 
 - A message with an explicit `queue=`, or whose earlier send has an unknown outcome, always goes to that queue.
 - An `order_key` is hashed over all queues, as in Java's SelectMessageQueueByHash. These include the queues of a replica
-  group that is briefly missing from the route.
+  group that is down (`trimq.wire.key_map`).
 - Any other message goes to the topic's current queue, which advances with every request and every full batch. Single
   sends therefore go round-robin, and under load whole batches go to one queue. Unhealthy replica groups are skipped.
 
