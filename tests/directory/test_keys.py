@@ -6,10 +6,13 @@ from functools import partial
 import pytest
 import trio
 
+from broker.admin.topics import ATTRIBUTES
 from tests.directory.senders import SENDERS, prepare_dead_letters
 from tests.directory.site import GROUPS, OUTAGES, A, B, Outage, run, succeeded
 from trimq import Start
 from trimq.admin.new_topic import new_topic
+from trimq.backup.restore import restore
+from trimq.backup.save import save
 from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.keys import KEYED_S, STRICT_FLAG, pick_by_key
@@ -215,6 +218,27 @@ def test_an_ordered_task_respects_that_strict_order_was_turned_off(tmp_path):
                 await mq.admin.update_topic("t", attributes="+order.strict=false")
 
     run(scenario)
+
+
+@pytest.mark.slow
+def test_a_strict_topic_is_restored_to_brokers_without_strict_order(tmp_path, monkeypatch, caplog):
+    def quietly(_):
+        return lambda _: None
+
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("t", queues=2)
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            await mq.send("t", "text", order_key="a key")
+            await save(mq, tmp_path / "backup", (), quietly)
+        await cluster.start_afresh()
+        monkeypatch.delitem(ATTRIBUTES, "order.strict")
+        async with cluster.sim.client() as mq, mq.pull() as reader:
+            await restore(mq, tmp_path / "backup", (), {}, quietly)
+            assert [each.text async for each in reader.iterate("t")] == ["text"]
+
+    run(scenario)
+    assert "lacks order.strict" in caplog.text
 
 
 STRICT_CHANGES = {

@@ -8,7 +8,7 @@ own replica groups.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -24,7 +24,7 @@ from trimq.admin.session import Session, if_supported
 from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadRequest, Denied, NoRoute, group_is_down
+from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, group_is_down
 from trimq.message.names import (
     GIVEN_UP_TOPIC,
     LOGICAL_GROUP,
@@ -44,6 +44,7 @@ from trimq.wire.body.topic_config import (
     COMPACTION,
     KEEP_BYTES,
     KEEP_TIME,
+    STRICT_ORDER,
     TopicConfig,
 )
 
@@ -393,7 +394,7 @@ async def copy_topic_changes(
             if own.attributes.get(key) == before.attributes.get(key)
         ]
         queues = max(queue_count(own), queue_count(after)) if grows else None
-        await put_config(session, group, own, queues=queues, attributes=",".join(edits))
+        await _put_edits(partial(put_config, session, group, own, queues=queues), topic, edits)
 
 
 async def warn_of_other_queues(mq: trimq.Client, layouts: Mapping[str, BrokerLayout]) -> None:
@@ -472,7 +473,19 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
 async def _put_topic(session: Session, broker: str, config: TopicConfig, perm: int, *, limited: bool = False) -> None:
     attributes = [f"+{key}={it}" for key, it in sorted(config.attributes.items()) if limited or key not in _LIMITS]
     hides_queues = config.readQueueNums < config.writeQueueNums
-    await put_config(session, broker, config, perm=perm, attributes=",".join(attributes), force=hides_queues)
+    put = partial(put_config, session, broker, config, perm=perm, force=hides_queues)
+    await _put_edits(put, config.topicName, attributes)
+
+
+async def _put_edits(put: Callable[..., Awaitable[object]], topic: str, edits: Sequence[str]) -> None:
+    """Set a copy's attributes, without strict order if its broker lacks that. An ordered task sets it unasked."""
+    try:
+        await put(attributes=",".join(edits))
+    except (BadRequest, BrokerError) as error:
+        if f"attribute {STRICT_ORDER} is not supported" not in error.message:
+            raise
+        log.warning("the copy of %s lacks %s, which its broker does not support", topic, STRICT_ORDER)
+        await put(attributes=",".join(edit for edit in edits if STRICT_ORDER not in edit))
 
 
 async def set_offsets(
