@@ -66,6 +66,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, TopicStatsHeader
 from trimq.wire.headers.route import GetRouteHeader
+from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
     from broker.cluster.registration import Registration
@@ -538,7 +539,9 @@ def _check_attribute(name: str, value: str) -> None:
     allowed = ATTRIBUTES.get(name)
     if allowed is None:
         raise Refused(
-            ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
+            ResponseCode.INVALID_PARAMETER,
+            f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}",
+            Reason.UNKNOWN_ATTRIBUTE.ext,
         )
     if (
         name == EXPIRATION

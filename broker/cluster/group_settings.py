@@ -19,6 +19,7 @@ from trimq.message import names
 from trimq.message.lite import BIND_TOPIC
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import ResponseCode
+from trimq.wire.reasons import Reason
 
 __all__ = ["check_config", "config_ops", "copied_settings", "deletion_ops", "settings_ops"]
 
@@ -84,7 +85,9 @@ def check_config(config: SubscriptionGroupConfig) -> None:
         name = change.lstrip("+-")
         if name not in ATTRIBUTES:
             raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
+                ResponseCode.INVALID_PARAMETER,
+                f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}",
+                Reason.UNKNOWN_ATTRIBUTE.ext,
             )
         problem = attribute_error(name, value)
         if name == PRIORITY_FACTOR and value not in map(str, range(101)):

@@ -47,6 +47,7 @@ from trimq.wire.body.topic_config import (
     STRICT_ORDER,
     TopicConfig,
 )
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "AT_ONCE",
@@ -482,7 +483,7 @@ async def _put_edits(put: Callable[..., Awaitable[object]], topic: str, edits: S
     try:
         await put(attributes=",".join(edits))
     except (BadRequest, BrokerError) as error:
-        if f"attribute {STRICT_ORDER} is not supported" not in error.message:
+        if error.reason != Reason.UNKNOWN_ATTRIBUTE or not any(STRICT_ORDER in edit for edit in edits):
             raise
         log.warning("the copy of %s lacks %s, which its broker does not support", topic, STRICT_ORDER)
         await put(attributes=",".join(edit for edit in edits if STRICT_ORDER not in edit))

@@ -76,6 +76,8 @@ class Reason(StrEnum):
     """The replica stopped leading after the request had reached it."""
     OUTCOME_UNKNOWN = "outcome_unknown"
     """The request may have taken effect, or may yet do so."""
+    UNKNOWN_ATTRIBUTE = "unknown_attribute"
+    """The broker does not support one of a topic's or a consumer group's attributes."""
     DISK_FULL = "disk_full"
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"
@@ -90,6 +92,7 @@ class Reason(StrEnum):
 FRAGMENTS: Final = (
     (Reason.DISK_FULL, ResponseCode.SERVICE_NOT_AVAILABLE, "is nearly full"),
     (Reason.NO_SUCH_QUEUE, ResponseCode.INVALID_PARAMETER, "is out of range: topic"),
+    (Reason.UNKNOWN_ATTRIBUTE, ResponseCode.INVALID_PARAMETER, "is not supported: use one of"),
     (Reason.QUEUE_REMOVED, ResponseCode.MESSAGE_ILLEGAL, "topicConfig.readQueueNums"),
     (Reason.TOPIC_IS_LOGICAL, ResponseCode.MESSAGE_ILLEGAL, "has logical queues, which this producer does not know"),
     (Reason.AWAITING_ACCOUNTS, ResponseCode.SERVICE_NOT_AVAILABLE, "no accounts yet"),
