@@ -87,6 +87,7 @@ nav:
       - Running a cluster:
           - reference/deployment.md
           - reference/operations.md
+          - reference/directory.md
           - reference/monitoring.md
           - reference/console.md
           - reference/security.md

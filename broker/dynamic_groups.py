@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from broker.cluster.catalog.account_lock import ClusterAccounts
+from broker.cluster.account_lock import ClusterAccounts
 from broker.cluster.live_config import in_force
 from broker.config import BrokerConfig, ConfigError, Strategy, peers_parser
 from broker.env import Env

@@ -17,6 +17,7 @@ from broker import hooks
 from broker.admin.accounts import AccountAdmin
 from broker.admin.audit import Auditor
 from broker.admin.broker import BrokerAdmin, CleanupAdmin, Inspection, Parts
+from broker.admin.catalog import CatalogRequests
 from broker.admin.consumer_lag import ConsumerLag
 from broker.admin.failovers import Failovers
 from broker.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
@@ -30,21 +31,17 @@ from broker.admin.quotas import QuotaAdmin
 from broker.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
 from broker.admin.store_metrics import StoreMetrics
 from broker.admin.topics import TopicAdmin
-from broker.cluster.catalog.account_lock import ClusterAccounts
-from broker.cluster.catalog.copying import CatalogCopier
-from broker.cluster.catalog.entries import Catalog
-from broker.cluster.catalog.feed import ChangeFeed
-from broker.cluster.catalog.reconciling import LoginGuard, Reconciler
-from broker.cluster.catalog.requests import CatalogRequests
-from broker.cluster.catalog.sources import CatalogSources
-from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.account_lock import ClusterAccounts
+from broker.cluster.catalog_entries import Catalog
 from broker.cluster.clock_check import ClockCheck
-from broker.cluster.forgetting import ForgetRelay
+from broker.cluster.first_copy import FirstCopy
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.idempotency.placement import Placements
 from broker.cluster.idempotency.sends import OnceProcessor
 from broker.cluster.joining import InSyncRecorder
 from broker.cluster.live_config import LiveConfig
+from broker.cluster.old_deletions import OldDeletions
+from broker.cluster.other_groups import OtherGroups
 from broker.cluster.registration import Registration, SystemTopics
 from broker.config import BrokerConfig
 from broker.consuming.assignment import AssignmentProcessor
@@ -63,7 +60,6 @@ from broker.consuming.jobs.requests import JobRequests
 from broker.consuming.jobs.workers import Workers
 from broker.consuming.keeping import Keeping
 from broker.consuming.leaderless import Leaderless
-from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HoldTable, LongPolling
 from broker.consuming.lost_tail import LostTail
@@ -95,6 +91,11 @@ from broker.deferred.delay_routing import DelayRouter, Wheel
 from broker.deferred.quarantine import Copier
 from broker.deferred.timer import TimerProcessor, TimerService
 from broker.deferred.transactions import Deferral, TransactionChecks, TransactionProcessor
+from broker.directory.bindings import BindingCheck
+from broker.directory.links import Links
+from broker.directory.login_guard import LoginGuard
+from broker.directory.reports import OwnParts
+from broker.directory.service import Directory
 from broker.extensions import Extensions
 from broker.grpc.relay import GrpcRelay
 from broker.grpc.renewal import Renewal
@@ -119,6 +120,7 @@ from broker.peers import Peers
 from broker.producing.pipeline import Pipeline
 from broker.producing.reply import ReplyProcessor
 from broker.producing.resends import Resends
+from broker.producing.route_notices import RouteNotices
 from broker.producing.send import AtomicProcessor, SendProcessor
 from broker.replication.relay import PeerRelay
 from broker.replication.replicator import RaftReplicator
@@ -243,7 +245,7 @@ class Wiring:
         replicator, counters, access, queues = self.replicator, self.counters, self.access, self.queues
         add = self._add
         peers = add(Peers(config, state, admission, replicator, self.client.invoke))
-        sources = self._catalog(peers)
+        others = self._cluster(peers)
         for pool in self.pools.all():
             add(pool)
 
@@ -268,7 +270,7 @@ class Wiring:
         kept = add(KeptBytes(state, store, self.subscriptions, unfinished, producing.pipeline))
         self.access.throttle.meters = {Quota.KEPT_BYTES: kept.used, Quota.IDEMPOTENCY_KEYS: keys.used}
         placements = add(
-            Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys, counters)
+            Placements(config.broker_name, admission, replicator, peers, others, queues.owners, keys, counters)
         )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind, backlog)
@@ -302,7 +304,7 @@ class Wiring:
                 admission,
                 replicator,
                 peers,
-                sources,
+                others,
                 queues.owners,
                 moves,
                 rewind,
@@ -376,34 +378,36 @@ class Wiring:
     def _copier(self, task: str) -> Copier:
         return Copier(self.config, self.admission, self.clock, self.counters, task)
 
-    def _catalog(self, peers: Peers) -> CatalogSources:
+    def _cluster(self, peers: Peers) -> OtherGroups:
         config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
-        access = self.access
-        add, registration = self._add, self.registration
-        add(ForgetRelay(registration, admission))
-        kinds = TopicKinds(config, admission, registration)
-        catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers, kinds)
+        access, add, registration = self.access, self._add, self.registration
+        catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers)
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "catalog")
-        feed = ChangeFeed(state, catalog, rng)
         hosted = self.hosting.hosted if self.hosting else []
-        lock = add(ClusterAccounts(config, state, self.store, replicator, access, hosted, registration, feed))
+        lock = add(ClusterAccounts(config, state, self.store, replicator, access, hosted, registration, catalog))
         add(SystemTopics(config, admission))
-        sources = CatalogSources(config, state, self.clock, rng, access, lock, registration, self.client.invoke)
-        copier = CatalogCopier(
-            config, state, admission, access, self.subscriptions, catalog, kinds, lock, registration, sources
-        )
+        others = OtherGroups(config, access, lock, registration, self.client.invoke)
+        first = FirstCopy(config, admission, access, catalog, lock, registration, others, rng)
         accounts = add(
             AccountAdmin(
-                config, state, self.store, admission, replicator, self.clock, access, peers, copier.accounts_copied
+                config, state, self.store, admission, replicator, self.clock, access, peers, first.accounts_copied
             )
         )
         add(QuotaAdmin(state, accounts, access.throttle))
-        add(kinds)
-        add(copier)
-        add(CatalogRequests(config, state, admission, replicator, access, feed))
-        add(Reconciler(config, admission, replicator, access, catalog, sources, copier.may_serve))
-        add(LoginGuard(state, replicator, access, sources))
-        return sources
+        add(first)
+        add(CatalogRequests(config, state, admission, replicator, access, catalog))
+        add(OldDeletions(admission, replicator))
+        own = OwnParts(config, admission, self.subscriptions)
+        links = Links(config, state, self.clock, rng, access, self.client.invoke)
+        self.directory = add(
+            Directory(
+                config, admission, replicator, access, registration, others, catalog, own, links, rng, first.may_serve
+            )
+        )
+        self.subscriptions.fetch_remote = self.directory.adopt_subscriptions
+        self.require_consent = BindingCheck(config.broker_name, admission, self.directory, own).require_consent
+        add(LoginGuard(state, replicator, access, others, links))
+        return others
 
     def _producing(self, peers: Peers, reach: ClientReach) -> _Producing:
         config, state, store, admission = self.config, self.state, self.store, self.admission
@@ -509,6 +513,7 @@ class Wiring:
                 members,
                 notices,
                 self.registration,
+                add(RouteNotices(state)),
             )
         )
         add(AssignmentProcessor(state, admission, access, subscriptions, members, self.registration))
@@ -587,10 +592,19 @@ class Wiring:
             )
         )
         add(RedriveMarks(admission, queues))
-        bindings = add(BindingChecks(config.broker_name, admission, queues.owners))
         lite = add(
             LiteProcessor(
-                config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers, bindings
+                config,
+                state,
+                admission,
+                replicator,
+                clock,
+                queues,
+                subscriptions,
+                cursors,
+                pops,
+                peers,
+                self.require_consent,
             )
         )
         add(LiteAdmin(state, admission, clock, queues, lite, self.access))
@@ -630,7 +644,6 @@ class Wiring:
         return _Consuming(
             jobs=add(jobs),
             members=members,
-            bindings=bindings,
             leases=leases,
             cursors=cursors,
             commits=commits,
@@ -716,6 +729,7 @@ class Wiring:
             broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
+            directory=self.directory.status,
             crashes=Crashes(self.fs, clock),
             tls=self.tls,
             connections=self.connections,
@@ -767,11 +781,12 @@ class Wiring:
                 owners,
                 backlog,
                 peers,
+                self.directory,
             )
         )
         add(DiskReserve(config, state, store, replicator, peers))
         add(ClockCheck(state, store, replicator, peers))
-        add(GroupAdmin(state, admission, replicator, clients, access, consuming.members, consuming.bindings))
+        add(GroupAdmin(state, admission, replicator, clients, access, consuming.members, self.require_consent))
         add(
             ProgressAdmin(
                 config,
@@ -882,7 +897,6 @@ class _Consuming:
 
     jobs: JobRequests
     members: GroupMembers
-    bindings: BindingChecks
     leases: Leases
     cursors: Cursors
     commits: OffsetCommits

@@ -25,8 +25,8 @@ class TopicQueues:
     """1 = unit topic, 2 = has a unit subscription."""
     mapping: MappingInfo | None = None
     """The queue mapping, if the topic has logical queues."""
-    kind: str = ""
-    """Empty for a plain topic (`namesrv.topic_kinds`)."""
+    key_map: tuple[tuple[str, int], ...] = ()
+    """By this replica group's copy of the directory: all that have the topic, each with its queues that take keys."""
 
 
 @lru_cache(maxsize=1_024)

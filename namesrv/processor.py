@@ -38,14 +38,12 @@ from namesrv.route_info import (
     TopicQueues,
     TopicRoute,
 )
-from namesrv.topic_kinds import KindsPoll, TopicKindTable
 from trimq.errors import ProtocolError
 from trimq.message.keys import KEYED_S, keys_wait, takes_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.permissions import PERM_WRITE
 from trimq.remoting.listening import host_of, is_local, remote_advice
 from trimq.wire.body.base import UNSET, decode_body
-from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.registration import RegisterBrokerBody
 from trimq.wire.body.route import (
     BrokerData,
@@ -111,6 +109,9 @@ _NAMESPACE_V2 = (
 
 NAME_MAX = 255
 BROKER_ID_MAX = 2**31
+QUEUES_MAX = 65_536
+START_S = 2.0
+"""Running brokers register within this time, since they try every second."""
 HEARTBEAT_MAX_S = 86_400.0
 
 
@@ -132,7 +133,7 @@ class MemberGroupHeader(Header, frozen=True, kw_only=True):
 
 
 class BrokerNameHeader(Header, frozen=True, kw_only=True):
-    """Codes 205, 327, 9035 and 9072."""
+    """Codes 205, 327 and 9035."""
 
     broker_name: str
 
@@ -164,8 +165,8 @@ class TopicHeader(Header, frozen=True, kw_only=True):
     topic: str
     data_version: str = ""
     """trimq extension: the version of the broker's topic table that includes this change."""
-    kind: str | None = None
-    """trimq extension: see `topic_kind`."""
+    key_map: str = ""
+    """trimq extension: `TopicConfig.keyMap`, as JSON."""
 
 
 def _group(group: BrokerGroup) -> BrokerData:
@@ -185,6 +186,7 @@ def route(
     mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
     data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
+        isRecorded=any(queues.key_map for _, queues in found.queues) or UNSET,
         listsDown=lists_down or UNSET,
         queueDatas=[
             QueueData(
@@ -218,17 +220,23 @@ def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQu
     """Return the queues that have left a topic's route, but not its key map, each with the time that its keys wait."""
     running = table.route(topic)
     is_pinned = running is not None and any(keys_wait(queues.sys_flag) for _, queues in running.queues)
-    found = []
+    found, recorded = [], table.key_map(topic)
     retired = [group for group in table.retired(topic) if now < group.since + KEYED_S]  # `expire` may be late
     for group in (*table.missing(topic), *retired):
         wait_ms = max(0, round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000))
-        queues = group.topics.get(topic)
-        if queues is None:
-            if wait_ms:
-                found.append(MissingQueues(brokerName=group.name, writeQueueNums=0, waitMs=wait_ms))
-        elif queues.write_queues and takes_keys(queues.perm & ~(PERM_WRITE if group.wiped else 0), queues.sys_flag):
-            found.append(MissingQueues(brokerName=group.name, writeQueueNums=queues.write_queues, waitMs=wait_ms))
-    return found
+        queues, count = group.topics.get(topic), recorded.pop(group.name, None)
+        if queues is not None:
+            perm = queues.perm & ~(PERM_WRITE if group.wiped else 0)
+            count = (queues.write_queues if count is None else count) if takes_keys(perm, queues.sys_flag) else 0
+        if count or (count is None and wait_ms):
+            found.append(MissingQueues(brokerName=group.name, writeQueueNums=count or 0, waitMs=wait_ms))
+    routed = dict(running.queues) if running is not None else {}
+    # These are about to register the topic.
+    return found + [
+        MissingQueues(brokerName=name, writeQueueNums=count, waitMs=round(KEYED_S * 1000))
+        for name, count in recorded.items()
+        if count and name not in routed
+    ]
 
 
 def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData:
@@ -269,6 +277,7 @@ def cluster_info(
     removed: list[str] | None = None,
     *,
     lost_log: Callable[[str], bool] | None = None,
+    is_starting: bool = False,
 ) -> bytes:
     """Return the response body for code 106. With `lost_log`, it has trimq's details of each group."""
     brokers: dict[str, BrokerData] = {}
@@ -292,6 +301,7 @@ def cluster_info(
     return ClusterInfo(
         brokerAddrTable=brokers,
         clusterAddrTable=clusters,
+        isStarting=is_starting or UNSET,
         missingGroups=gone or UNSET,
         removedGroups=UNSET if removed is None else removed,
     ).to_json()
@@ -316,6 +326,10 @@ def _other_groups(command: Command) -> dict[str, str]:
     return {checked(name, "brokerName"): checked(addr, "brokerAddr") for name, addr in named.items()}
 
 
+def _key_map(shares: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
+    return tuple((checked(name, "brokerName"), min(max(0, count), QUEUES_MAX)) for name, count in shares.items())
+
+
 def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: bool) -> BrokerRegistration:
     """Decode a REGISTER_BROKER request. Raises `ProtocolError`.
 
@@ -334,7 +348,7 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
             config.perm,
             config.topicSysFlag,
             mappings.get(name),
-            topic_kind(config.attributes, logical=name in mappings),
+            _key_map(config.keyMap or {}),
         )
         for name, config in table.topicConfigTable.items()
     }
@@ -365,14 +379,17 @@ def read_data_version(body: bytes) -> DataVersion:
     return DataVersion.from_json(body) if body.strip() else DataVersion()
 
 
-def read_topic_queues(body: bytes) -> list[tuple[str, TopicQueues]]:
+def read_topic_queues(body: bytes, key_map: str = "") -> list[tuple[str, TopicQueues]]:
     """Decode the body of REGISTER_TOPIC_IN_NAMESRV. Raises `ProtocolError`."""
+    keys = _key_map(decode_body(key_map.encode(), dict[str, int])) if key_map else ()
     return [
         (
-            queues.brokerName,
-            TopicQueues(max(0, queues.readQueueNums), max(0, queues.writeQueueNums), queues.perm, queues.topicSysFlag),
+            each.brokerName,
+            TopicQueues(
+                max(0, each.readQueueNums), max(0, each.writeQueueNums), each.perm, each.topicSysFlag, None, keys
+            ),
         )
-        for queues in TopicRouteData.from_json(body).queueDatas
+        for each in TopicRouteData.from_json(body).queueDatas
     ]
 
 
@@ -398,7 +415,7 @@ class KVChange:
     value: str | None
 
 
-Response = bytes | KVChange | KindsPoll
+Response = bytes | KVChange
 
 
 @dataclass(slots=True)
@@ -407,7 +424,6 @@ class Processor:
 
     config: NamesrvConfig
     table: RouteTable = field(default_factory=RouteTable)
-    kinds: TopicKindTable = field(default_factory=TopicKindTable)
     kv: KVConfig = field(default_factory=KVConfig)
     """Replaced as a whole by `change_kv`."""
     _routes: dict[tuple[str, bool, bool], bytes] = field(default_factory=dict)
@@ -490,6 +506,7 @@ class Processor:
         whole = self.config.delete_topic_with_broker_registration
         registration = read_registration(header, command, whole=whole)
         others = _other_groups(command)
+        members = decode_body(command.ext.get("members", "[]").encode(), set[str])
         before, own = self.table.group(header.broker_name), Recovery.from_ext(command.ext)
         if self._recoveries.predates(header.broker_name, own):
             remark = f"{header.broker_name} was recovered without the store of {header.broker_addr}"
@@ -503,18 +520,10 @@ class Processor:
             return response_to(command, ResponseCode.SYSTEM_ERROR, ext=ext, remark=result.reason)
         self._recoveries.note(header.broker_name, own)
         for name, addr in others.items():
-            if name not in self.kinds.groups():  # otherwise it has registered, or was removed
-                self.table.expect(name, header.cluster_name, addr, now=request.now)
+            self.table.expect(name, header.cluster_name, addr, now=request.now, is_member=name in members)
         group = self.table.group(header.broker_name)
         if group is not None and group.addrs() != addrs_before:
             log.info("broker registered", extra={**who, "state_version": registration.version.stateVersion})
-        if header.broker_id == 0 and registration.topics is not None:
-            if registration.ends_table and group is not None:
-                table = group.topics.queues if registration.paged else registration.topics
-                self.kinds.replace(group.name, {topic: queues.kind for topic, queues in table.items() if queues.kind})
-            elif not registration.full and self.table.leads_through(header.broker_name, request.conn_id):
-                kinds = {topic: queues.kind for topic, queues in registration.topics.items()}
-                self.kinds.update(header.broker_name, kinds | dict.fromkeys(registration.deleted, ""))
         self._with_accounts.pop((header.broker_name, header.broker_addr), None)
         if command.ext.get("accounts") == "true":
             self._with_accounts[header.broker_name, header.broker_addr] = header.cluster_name
@@ -547,21 +556,7 @@ class Processor:
             return response_to(request.command, ResponseCode.SUCCESS, ext={"checkWork": "true"})
         if self.table.unregister(header.broker_name, header.broker_addr, now=request.now, has_work=work != "none"):
             log.info("broker unregistered", extra={"broker": header.broker_name, "addr": header.broker_addr})
-            self._release_if_removed(header.broker_name)
         return response_to(request.command, ResponseCode.SUCCESS, ext=self._accounts_of(request.command))
-
-    def _release_if_removed(self, name: str) -> None:
-        """Release the topic names of a replica group that is neither registered nor missing, for use elsewhere."""
-        if self.table.group(name) is None and all(group.name != name for group in self.table.missing()):
-            self.kinds.replace(name, {})
-
-    def _removed(self) -> list[str]:
-        missing = {group.name for group in self.table.missing()}
-        return sorted(name for name in self.kinds.groups() if self.table.group(name) is None and name not in missing)
-
-    def poll_topic_kinds(self, request: NamesrvRequest) -> KindsPoll:
-        name = BrokerNameHeader.from_ext(request.command.ext).broker_name
-        return KindsPoll(checked(name, "brokerName"), request.command.ext.get("version", "")[:NAME_MAX])
 
     def query_data_version(self, request: NamesrvRequest) -> bytes:
         header = QueryDataVersionHeader.from_ext(request.command.ext)
@@ -624,7 +619,7 @@ class Processor:
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
             body = route(found, order, as_plain=None if logical else self.table, lists_down=lists_down)
             self._routes[topic, logical, lists_down] = body
-        if wants_down and (self.table.missing(topic) or self.table.retired(topic)):
+        if wants_down and (self.table.missing(topic) or _missing_queues(self.table, topic, request.now)):
             body = _with_down_groups(TopicRouteData.from_json(body), self.table, topic, request.now).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
@@ -632,9 +627,11 @@ class Processor:
         header = ClusterInfoHeader.from_ext(request.command.ext)
         missing = self.table.missing(header.topic) if header.missing else ()
         lost_log = self.table.has_lost_log if header.missing else None
-        body = cluster_info(
-            self.table.groups(), missing, self._removed() if header.removed else None, lost_log=lost_log
+        removed = self.table.removed() if header.removed else None
+        is_starting = (
+            header.missing and not self.table.has_had_leader and request.now < self._first_request_at + START_S
         )
+        body = cluster_info(self.table.groups(), missing, removed, lost_log=lost_log, is_starting=bool(is_starting))
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
@@ -688,9 +685,8 @@ class Processor:
 
     def forget_group(self, request: NamesrvRequest) -> bytes:
         name = BrokerNameHeader.from_ext(request.command.ext).broker_name
-        if self.table.forget(name):
+        if self.table.forget(checked(name, "brokerName")):
             log.info("missing group forgotten", extra={"broker": name, "peer": request.peer})
-        self._release_if_removed(checked(name, "brokerName"))
         return response_to(request.command, ResponseCode.SUCCESS)
 
     def wipe_write_permission(self, request: NamesrvRequest) -> bytes:
@@ -714,7 +710,7 @@ class Processor:
     def register_topic(self, request: NamesrvRequest) -> bytes:
         """Handle code 217, which is accepted from a local operator and from the leader that hosts the topic."""
         header = TopicHeader.from_ext(request.command.ext)
-        queues = read_topic_queues(request.command.body)
+        queues = read_topic_queues(request.command.body, header.key_map)
         led = [name for name, _ in queues if self.table.leads_through(name, request.conn_id)]
         if len(led) < len(queues) and not self._may_change(request):
             return self._refuse_remote(request)
@@ -723,8 +719,6 @@ class Processor:
             what = f"broker {', '.join(unknown)} is not registered here" if unknown else "the body names no broker"
             raise ProtocolError(f"topic {header.topic[:80]!r} was not registered: {what}")
         self.table.put_topic(checked(header.topic, "topic"), queues)
-        if header.kind is not None and len(led) == 1:
-            self.kinds.update(led[0], {header.topic: header.kind[:NAME_MAX]})
         if header.data_version and len(led) == 1:
             self.table.moved_on(led[0], read_data_version(header.data_version.encode()))
         return response_to(request.command, ResponseCode.SUCCESS)
@@ -783,7 +777,6 @@ _OF_BROKERS = frozenset(
         RequestCode.REGISTER_TOPIC_IN_NAMESRV,
         RequestCode.QUERY_DATA_VERSION,
         RequestCode.BROKER_HEARTBEAT,
-        RequestCode.POLL_TOPIC_KINDS,
     }
 )
 
@@ -812,5 +805,4 @@ _HANDLERS: dict[int, Callable[[Processor, NamesrvRequest], Response]] = {
     RequestCode.GET_BROKER_MEMBER_GROUP: Processor.member_group,
     RequestCode.BROKER_HEARTBEAT: Processor.heartbeat,
     RequestCode.FORGET_GROUP: Processor.forget_group,
-    RequestCode.POLL_TOPIC_KINDS: Processor.poll_topic_kinds,
 }

@@ -256,6 +256,10 @@ class RouteTable:
         self._missing: dict[str, MissingGroup] = {}
         self._retired: dict[str, MissingGroup] = {}
         """Forgotten groups with their writable topics. They may be restarting, so their order keys wait as usual."""
+        self._known: dict[str, None] = {}
+        """The broker names that have had a leader or were forgotten. One that is no longer listed has been removed."""
+        self._members: set[str] = set()
+        """The replica groups that have a part in a directory. One that a key map omits lacks the topic."""
         self._first_logs: dict[str, int] = {}
         """By broker name, the lineage of its first leader since an administrator last ran `forget`."""
         self.generation = 0
@@ -306,6 +310,7 @@ class RouteTable:
             group.lineage = reg.lineage
             group.last_leader, group.is_empty = reg.addr, False
             self._note_log(group)
+            self._note_name(group.name)
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
             self._missing.pop(group.name, None)
@@ -415,11 +420,19 @@ class RouteTable:
         self._retired = {name: group for name, group in self._retired.items() if now < group.since + KEYED_S}
         return self._remove_where(lambda replica: replica.expires_at() <= now, now)
 
-    def expect(self, name: str, cluster: str, addr: str, *, now: float) -> None:
+    def expect(self, name: str, cluster: str, addr: str, *, now: float, is_member: bool = False) -> None:
         """Record a replica group that only another one has named as missing, until its leader registers."""
-        if name not in self._missing:
+        if name not in self._missing and name not in self._known:
             self._missing[name] = MissingGroup(name, cluster, {LEADER_ID: addr}, {}, now)
             self._limit_missing()
+        self._members.intersection_update(self._missing)
+        if is_member and name in self._missing:
+            self._members.add(name)
+
+    def _note_name(self, name: str) -> None:
+        self._known[name] = None
+        if len(self._known) > GROUPS_MAX + MISSING_MAX:
+            del self._known[next(iter(self._known))]
 
     # -- updates from administrators -------------------------------------------------------------------------------
 
@@ -427,6 +440,8 @@ class RouteTable:
         """Stop reporting a replica group, or its earlier log, as missing. Return False if neither was."""
         was_missing = self._missing.pop(broker_name, None) is not None
         self._retired.pop(broker_name, None)
+        if broker_name not in self._groups:
+            self._note_name(broker_name)
         had_lost_log = self.has_lost_log(broker_name)
         self._first_logs.pop(broker_name, None)
         if (group := self._groups.get(broker_name)) is not None:
@@ -524,9 +539,34 @@ class RouteTable:
     def missing(self, topic: str = "") -> list[MissingGroup]:
         """Return the groups with no registered replica, or those that the route of `topic` may lack, sorted by name."""
         found = [group for _, group in sorted(self._missing.items())]
-        if topic:
-            return [group for group in found if topic in group.topics or not group.topics]
-        return [group for group in found if not self._has_returned(group)]
+        if not topic:
+            return [group for group in found if not self._has_returned(group)]
+        recorded = self.key_map(topic) if found else {}
+        return [
+            group
+            for group in found
+            if topic in group.topics
+            or group.name in recorded
+            or not (group.topics or (recorded and group.name in self._members))
+        ]
+
+    def key_map(self, topic: str) -> dict[str, int]:
+        """Return the directory's key map, as the topic's running replica groups have it. It is empty without one."""
+        tables = (group.topics.queues for group in self._groups.values())
+        shares = sorted(share for table in tables if topic in table for share in table[topic].key_map)
+        removed = {name for name, _ in shares if self.is_removed(name)}
+        return {name: count for name, count in shares if name not in removed}
+
+    @property
+    def has_had_leader(self) -> bool:
+        return bool(self._known)
+
+    def is_removed(self, name: str) -> bool:
+        return name in self._known and name not in self._groups and name not in self._missing
+
+    def removed(self) -> list[str]:
+        """Return the replica groups that have been removed for good since this name server started."""
+        return sorted(filter(self.is_removed, self._known))
 
     def is_closed(self, group: BrokerGroup) -> bool:
         """Return whether the topic named after the group is read-only, and its writable topics are as open elsewhere.

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from math import inf
 from typing import NoReturn
 
@@ -23,7 +22,6 @@ from namesrv.config import NamesrvConfig, for_client
 from namesrv.kv_config import KVConfig, KVFull, KVStore
 from namesrv.processor import KVChange, NamesrvRequest, Processor
 from namesrv.route_info import expire_silent_brokers
-from namesrv.topic_kinds import KindsPoll
 from trimq.env import Network, TaskStatus
 from trimq.errors import Disconnected, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -76,12 +74,10 @@ class NameServer:
             response = self.respond(NamesrvRequest(command, conn.id, conn.peer, now, conn.local))
             if isinstance(response, KVChange):
                 self._queue_kv(conn, command, response)
-            elif isinstance(response, KindsPoll):
-                self.processor.kinds.poll(conn.id, response, partial(_send_kinds, conn, command))
             elif not command.is_oneway:
                 conn.send(response)
 
-    def respond(self, request: NamesrvRequest) -> bytes | KVChange | KindsPoll:
+    def respond(self, request: NamesrvRequest) -> bytes | KVChange:
         """Process a request, and translate broker addresses in the response to those that the client can reach."""
         command, processor = request.command, self.processor
         response = processor.process(request)
@@ -92,7 +88,6 @@ class NameServer:
         return for_client(response, processor.config.addresses_by_network, peer, request.local, brokers)
 
     def on_closed(self, conn: Connection) -> None:
-        self.processor.kinds.connection_closed(conn.id)
         for replica in self.processor.table.connection_closed(conn.id, now=trio.current_time()):
             extra = {"addr": replica.addr, "id": replica.broker_id, "reason": conn.close_reason}
             log.info("broker removed: connection closed", extra=extra)
@@ -131,11 +126,6 @@ class NameServer:
             return ResponseCode.SYSTEM_ERROR, f"cannot save the key-value settings: {error.strerror}"
         self.processor.change_kv(changed)
         return ResponseCode.SUCCESS, ""
-
-
-def _send_kinds(conn: Connection, request: Command, version: str, body: bytes) -> None:
-    if not request.is_oneway:
-        conn.send(response_to(request, ResponseCode.SUCCESS, ext={"version": version}, body=body))
 
 
 class GrpcRequests:

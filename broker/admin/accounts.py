@@ -21,7 +21,7 @@ from broker.accounts import ACTIONS, Account, Policy, Secret, check_resource, me
 from broker.admin.audit_words import in_words
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import LOGIN
-from broker.cluster.catalog.shared_accounts import require_admin_remains, rule_fields, version_op
+from broker.cluster.shared_accounts import require_admin_remains, rule_fields, version_op
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission

@@ -30,7 +30,6 @@ DETAILS_MAX = 200
 """The maximum number of characters of names or settings from a request's body in one record."""
 COMMIT_WAIT_S = 1.0
 """How long a response waits for its record. The change has been made, so the request succeeds without it."""
-_SELF_AUDITED = ACCOUNT_CODES | {RequestCode.GET_CATALOG_CHANGES}
 _LISTS = (RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST)
 """These can be refused after some of their changes."""
 _NAMED = (
@@ -61,7 +60,7 @@ class Auditor:
     def wrap(self, routes: Mapping[int, RequestRoute]) -> dict[int, RequestRoute]:
         """Return the routes, with the administrative ones audited."""
         return {
-            code: self._audited(each) if is_administrative(each.right) and code not in _SELF_AUDITED else each
+            code: self._audited(each) if is_administrative(each.right) and code not in ACCOUNT_CODES else each
             for code, each in routes.items()
         }
 

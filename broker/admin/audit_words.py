@@ -35,6 +35,7 @@ _WORDS: Final = {
     Code.DELETE_EXPIRED_COMMITLOG: "deleted expired segments",
     Code.CLEAN_EXPIRED_CONSUMEQUEUE: "cleaned up expired queues",
     Code.CLEAN_UNUSED_TOPIC: "cleaned up unused topics",
+    Code.BECOME_HOME: "moved the home of the directory",
     Code.MERGE_CATALOG: "synchronized the catalog",
     Code.CREATE_GROUP: "created replica group",
     Code.REMOVE_GROUP: "removed replica group",

@@ -55,7 +55,7 @@ from trimq.remoting.tls import ServerTls
 from trimq.remoting.validity import Expiry, authority_expiry
 from trimq.typed_text import decode, read_properties
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.group import GroupStatus, ReplicaStatus, RoleChangeRow
+from trimq.wire.body.group import DirectoryStatus, GroupStatus, ReplicaStatus, RoleChangeRow
 from trimq.wire.body.route import KVTable
 from trimq.wire.body.stats import (
     ConnectionRuntime,
@@ -132,6 +132,7 @@ class Parts:
     """Returns the id under which this replica is registered. The leader's is 0."""
     logical_topics: Callable[[], int]
     registration_problems: Callable[[], Mapping[str, str]]
+    directory: Callable[[], DirectoryStatus | None]
     crashes: Crashes
     tls: ServerTls | None
     """The TLS settings that the client port uses."""
@@ -431,6 +432,7 @@ def group_status(parts: Parts) -> dict[str, object]:
     }
     group = GroupStatus(
         cluster=parts.config.cluster_name,
+        directory=parts.directory(),
         group=parts.config.broker_name,
         leader=status.leader.leader_id or None,
         answeredBy=status.node_id,

@@ -7,7 +7,7 @@ its state or to consume one message. The consumer's response is returned unchang
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import trio
@@ -24,11 +24,10 @@ from broker.auth.rights import (
     see_group,
     see_progress,
 )
-from broker.cluster.catalog import shared_groups
+from broker.cluster import shared_groups
 from broker.cluster.group_settings import check_config, config_ops, deletion_ops
 from broker.cluster.wire_forms import data_version, group_config
 from broker.consuming.consumer_groups import GroupMembers
-from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
 from broker.log.requests import no_such_queue
@@ -65,8 +64,6 @@ from trimq.wire.headers.offset import ConsumerStatusHeader, ResetOffsetHeader
 from trimq.wire.signature import unsigned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from broker.config import BrokerConfig
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
@@ -98,9 +95,9 @@ class GroupAdmin(Component):
         clients: ClientTable,
         access: Access,
         members: GroupMembers,
-        bindings: BindingChecks,
+        require_consent: Callable[[str, str], Awaitable[None]],
     ) -> None:
-        self._bindings = bindings
+        self._require_consent = require_consent
         self._state = state
         self._admission = admission
         self._replicator = replicator
@@ -140,7 +137,7 @@ class GroupAdmin(Component):
         if CLUSTER_WIDE in request.ext:
             parent = parent or config.attributes.get(BIND_TOPIC)
         if parent:
-            await self._bindings.require_consent(config.groupName, parent)
+            await self._require_consent(config.groupName, parent)
 
     @route(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_groups(self, request: Request) -> bytes:

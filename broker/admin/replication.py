@@ -16,7 +16,7 @@ import logging
 from typing import Protocol
 
 from broker.admin.damage import give_up_damage
-from broker.cluster.catalog.account_lock import ClusterAccounts
+from broker.cluster.account_lock import ClusterAccounts
 from broker.config import BrokerConfig
 from broker.consuming.relayed import RelayedDeliveries
 from broker.hooks import Component

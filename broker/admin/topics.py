@@ -20,14 +20,17 @@ from broker.auth.rights import CREATE_OR_AUTO_CREATE, CREATE_TOPICS, DELETE_TOPI
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
 from broker.deferred.pending import pending_for
+from broker.directory.messages import TopicChange
+from broker.directory.rules import require_one_kind
+from broker.directory.service import Directory
 from broker.hooks import Component
-from broker.log.charging import with_charges
+from broker.log.charging import paying_account, with_charges
 from broker.log.metadata_ops import create_topic
+from broker.metadata.directory import RECORDS, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
 from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits, without_limits
 from broker.metadata.retry_topics import deletions_with_topic
-from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import MESSAGE_TYPE, Topic
 from broker.peers import Peers
@@ -44,8 +47,8 @@ from trimq.message.keys import COMPACTED_FLAG
 from trimq.message.lite import EXPIRATION, EXPIRATION_MAX_MINUTES
 from trimq.message.permissions import PERM_INHERIT
 from trimq.typed_values import ConfigError
+from trimq.wire.body import catalog
 from trimq.wire.body.base import UNSET, decode_body, encode_body
-from trimq.wire.body.catalog import CLUSTER_WIDE, kind_conflict, topic_kind
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.once import WINDOW
 from trimq.wire.body.route import TopicList, TopicRouteData
@@ -89,15 +92,13 @@ __all__ = ["TopicAdmin"]
 
 log = logging.getLogger(__name__)
 
-KINDS_DELAY_S = 1.0
-"""The time that it may take to learn of a topic's deletion in another replica group."""
-
 QUEUES_MAX = 65_536
 """The maximum number of queues in a topic. A queue key has 16 bits for the queue number."""
 TOTALS_BYTES = 48
 """The maximum size of one topic in a LIST_TOPIC_TOTALS response, excluding its name."""
 SIZES_S = 1.0
 """The time that one request may spend on summing the sizes of topics."""
+_ONLY: Final = {"read": "read_queues", "write": "write_queues", "perm": "perm"}
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),
@@ -133,7 +134,9 @@ class TopicAdmin(Component):
         owners: Owners,
         backlog: Backlog,
         peers: Peers,
+        directory: Directory,
     ) -> None:
+        self._directory = directory
         self._config = config
         self._state = state
         self._store = store
@@ -159,20 +162,61 @@ class TopicAdmin(Component):
         known = self._state.topics.get(header.topic.encode())
         _check_new(header, least=0 if known is not None and not known.write_queues else 1)
         await self._check_limits(request, header)
-        name = header.topic.encode()
-        if CLUSTER_WIDE in request.ext:
-            await self._check_one_kind(header)
-        if not header.auto:
+        if header.auto:
+            await self._create_automatically(header)
+        else:
             await self._check_hides_nothing(request, header)
             await self._check_moves_no_keys(header)
-        known = self._admission.view.topic(name)
-        if not header.auto:
-            await self._admission.apply(self._change(header, request))
-        elif known is None:
-            tables, rules = self._admission.view.tables, self._admission.leader_term.config.creation
-            await self._admission.apply([create_topic(tables, rules, name, b"TBW102", header.write_queue_nums)])
-        await self._registration.published()
+            if not await self._change_everywhere(header, request):
+                await self._admission.apply(self._change(header, request))
+        await self._publish([header.topic])
         return request.success()
+
+    async def _publish(self, topics: Iterable[str]) -> None:
+        """Wait briefly until the name servers and the running replica groups know of a change."""
+        await self._directory.report([(catalog.TOPIC, topic) for topic in topics])
+        await self._registration.published()
+
+    async def _create_automatically(self, header: CreateTopicHeader) -> None:
+        """Create a missing topic as a send would, but through the home, so that it cannot get a second kind."""
+        name, rules = header.topic.encode(), self._admission.leader_term.config.creation
+        if self._admission.view.topic(name) is not None:
+            return
+        tables = self._admission.view.tables
+        put = create_topic(tables, rules, name, b"TBW102", header.write_queue_nums)
+        with_charges(tables, [put])  # only to validate
+        queues = put.write_queues if put.attributes else header.write_queue_nums
+        wanted = Share(queues, queues, put.perm, attributes=put.attributes)
+        await self._directory.change_topic(
+            TopicChange(topic=header.topic, wanted=wanted, is_auto=True, payer=paying_account())
+        )
+        if self._admission.view.topic(name) is None:
+            tables = self._admission.view.tables
+            await self._admission.apply([create_topic(tables, rules, name, b"TBW102", header.write_queue_nums)])
+
+    async def _change_everywhere(self, header: CreateTopicHeader, request: Request) -> bool:
+        """Have the home order a cluster-wide change. Return whether nothing is left to do here. Raises `Refused`."""
+        change, group = _topic_change(header), self._config.broker_name
+        ordered_ms = None
+        if header.groups:
+            if change.groups is not None and group not in change.groups:
+                raise Refused(ResponseCode.INVALID_PARAMETER, f"groups must include {group}, which gets the request")
+            with_charges(self._admission.view.tables, self._change(header, request))  # only to validate
+            ordered_ms = await self._directory.change_topic(change)
+        tables = self._admission.view.tables
+        known, others = tables.topics.get(header.topic.encode()), shares_elsewhere(tables.rows, header.topic)
+        if known is None and (header.groups or catalog.CLUSTER_WIDE in request.ext):
+            require_one_kind(header.topic, change.wanted, others)
+        if ordered_ms is None:
+            return False
+        if known is None and change.groups is None and any(each.keeps_its_groups for each in others.values()):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"topic {header.topic} is in {', '.join(sorted(others))}, and more replica groups would move its keys",
+            )
+        record = tables.rows.get(RECORDS, (catalog.TOPIC, header.topic))
+        is_overtaken = record is not None and record.ordered_ms(group) > ordered_ms
+        return known is not None and (is_overtaken or self._change(header, request) == [known.op])
 
     @route(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, right=CREATE_TOPICS)
     async def create_many(self, request: Request) -> bytes:
@@ -204,26 +248,15 @@ class TopicAdmin(Component):
             headers.append(header)
         with_charges(self._admission.view.tables, ops)  # only to validate: the new topics' ids are not final
         await self._admission.apply_each(self._change(header, request) for header in headers)
-        await self._registration.published()
+        await self._publish(header.topic for header in headers)
         return request.success()
-
-    async def _check_one_kind(self, header: CreateTopicHeader) -> None:
-        """Raise `Refused` if a new topic is of another kind in some replica group, even one that is down."""
-        wanted = topic_kind(_attributes(None, header.attributes), logical=False)
-        deadline = trio.current_time() + KINDS_DELAY_S
-        while self._admission.view.topic(header.topic.encode()) is None:
-            problem = kind_conflict(header.topic, wanted, kinds_elsewhere(self._admission.view.tables, header.topic))
-            if not problem:
-                return
-            if trio.current_time() >= deadline:
-                raise Refused(ResponseCode.INVALID_PARAMETER, problem)
-            await trio.sleep(KINDS_DELAY_S / 10)
 
     async def _check_moves_no_keys(self, header: CreateTopicHeader) -> None:
         """Raise `Refused` if this new topic is compacted and has keys elsewhere, which more queues would remap."""
         name, view = header.topic, self._admission.view
         compacted = _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION
-        if view.topic(name.encode()) is not None or not (compacted or kinds_elsewhere(view.tables, name)):
+        is_special = compacted or any(each.kind for each in shares_elsewhere(view.tables.rows, name).values())
+        if view.topic(name.encode()) is not None or not is_special:
             return
         ext = GetRouteHeader(topic=name, accept_standard_json_only=True).to_ext()
         route = await self._registration.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=ext))
@@ -263,8 +296,12 @@ class TopicAdmin(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         compacted, lite = attributes.get(CLEANUP_POLICY) == COMPACTION, attributes.get(MESSAGE_TYPE) == "LITE"
         is_kept = KEEP_UNTIL_DONE in attributes
-        before, after = _attributes(known, ""), _attributes(known, header.attributes)
-        is_released = any(key in before and before[key] != after.get(key) for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP))
+        others = shares_elsewhere(self._state.rows, header.topic).values() if header.groups else ()
+        is_released = any(
+            key in before and before[key] != _edited(before, header.attributes).get(key)
+            for before in (_attributes(known, ""), *(each.attributes for each in others))
+            for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP)
+        )
         expires = is_released or attributes.get(EXPIRATION, "-1") not in ("-1", "0")
         if expires or any(limits):
             self._access.require(request, DELETE, header.topic)
@@ -368,7 +405,7 @@ class TopicAdmin(Component):
             await self._admission.apply(
                 [*deletions_with_topic(self._admission.view.tables, info.name), TopicDel(info.tid)]
             )
-            await self._registration.published()
+            await self._publish([header.topic])
         return request.success()
 
     async def _require_nothing_pending(self, name: str) -> None:
@@ -520,9 +557,26 @@ def _check_new(header: CreateTopicHeader, least: int = 1) -> None:
         )
 
 
+def _topic_change(header: CreateTopicHeader) -> TopicChange:
+    attributes, edits = _attributes(None, header.attributes), [each.strip() for each in header.attributes.split(",")]
+    counts, filter_type = (header.read_queue_nums, header.write_queue_nums), _FILTERS.index(header.topic_filter_type)
+    return TopicChange(
+        topic=header.topic,
+        wanted=Share(*counts, header.perm, filter_type, header.topic_sys_flag, header.order, attributes),
+        unset=tuple(each[1:] for each in edits if each.startswith("-") and each[1:] not in attributes),
+        only=None if header.only is None else tuple(_ONLY[each] for each in header.only.split(",") if each in _ONLY),
+        groups=None if header.groups == "*" else tuple(header.groups.split(",")),
+        payer=paying_account(),
+    )
+
+
 def _attributes(known: Topic | None, changes: str) -> dict[str, str]:
+    return _edited(known.attributes if known is not None else {}, changes)
+
+
+def _edited(before: Mapping[str, str], changes: str) -> dict[str, str]:
     """Apply `+name=value,-name` changes to a topic's attributes. Raises `Refused` for an unsupported attribute."""
-    attributes = topic_config(known).attributes if known is not None else {}
+    attributes = dict(before)
     for change in filter(None, (part.strip() for part in changes.split(","))):
         name, equals, value = change[1:].partition("=")
         if change[0] == "+" and equals and name:

@@ -23,7 +23,7 @@ topic that is created when a client sends to it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -42,8 +42,9 @@ from broker.deferred.transactions import GIVEN_UP_TOPIC, HALF_TOPIC, OP_TOPIC
 from broker.hooks import Component, background_task, leader_task, on_role_change
 from broker.log.admission import Admission
 from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
+from broker.metadata.directory import Member
 from broker.metadata.ops import Op, TopicPut
-from broker.metadata.row_kinds import CATALOG_STATE, OTHER_GROUPS, CatalogState
+from broker.metadata.row_kinds import CATALOG_STATE, CatalogState
 from broker.metadata.state import GroupState
 from broker.replication.base import Replicator, RoleEvent
 from broker.topics.keys import mark_old_topics
@@ -54,7 +55,6 @@ from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.address_page import REFRESH_S
 from trimq.remoting.server_list import RESOLVE_S, ServerList
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.registration import body_crc32
 from trimq.wire.body.route import DataVersion, QueueData, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -285,6 +285,8 @@ class Registration(Component):
         """Called when a name server reports that a replica of this cluster has accounts."""
         self.is_copy = False
         """Whether this is a private copy of a store, whose name server must not expect the cluster's other groups."""
+        self.other_groups: Callable[[], Mapping[str, Member]] = dict
+        """Returns the cluster's other replica groups. A name server that has restarted learns them again."""
         self.may_lead: Callable[[], Awaitable[bool]] | None = None
         """The leader does not register while this returns False. Call `retry` to check it again."""
         state.on_accounts.append(self._accounts_changed)
@@ -310,6 +312,14 @@ class Registration(Component):
     def _topics_changed(self) -> None:
         if self._replicator.is_ready:
             self._publish()
+
+    def directory_changed(self, topics: Collection[str]) -> None:
+        """Publish the key maps of the topics whose records have changed."""
+        own = [name for name in topics if self._state.topics.get(name.encode()) is not None]
+        for name in own:
+            self._state.topics.touch(name)
+        if own:
+            self._topics_changed()
 
     def _settings_changed(self) -> None:
         self._settings_updated.set()
@@ -529,7 +539,7 @@ class Registration(Component):
         if self.broker_id != 0:
             await send(RoutePage(), version, {})
             return ""
-        self._advertised = AdvertisedTopics(self._state, in_force(self._config, self._state))
+        self._advertised = AdvertisedTopics(self._state, in_force(self._config, self._state), is_copy=self.is_copy)
         pages = self._advertised.table()
         first = next(pages)
         if first.through:
@@ -633,10 +643,12 @@ class Registration(Component):
             topicSysFlag=shown.topicSysFlag if shown is not None else 0,
             writeQueueNums=shown.writeQueueNums if shown is not None else 0,
         )
-        kind = topic_kind(shown.attributes, logical=False) if shown is not None else ""
+        ext = {"topic": name, "dataVersion": version.to_json().decode()}
+        if shown is not None and shown.keyMap:
+            ext["keyMap"] = encode_body(shown.keyMap).decode()
         return Command(
             code=RequestCode.REGISTER_TOPIC_IN_NAMESRV,
-            ext={"topic": name, "dataVersion": version.to_json().decode(), "kind": kind},
+            ext=ext,
             body=TopicRouteData(queueDatas=[queues]).to_json(),
         )
 
@@ -653,8 +665,10 @@ class Registration(Component):
         ext = header.to_ext() | ext
         if self._has_accounts:
             ext["accounts"] = "true"
-        if self._replicator.is_ready and not self.is_copy and (others := self._state.rows.single(OTHER_GROUPS)):
-            ext["otherGroups"] = encode_body(others).decode()
+        if self._replicator.is_ready and not self.is_copy and (others := self.other_groups()):
+            addresses = {name: each.address for name, each in others.items() if each.address}
+            ext["otherGroups"] = encode_body(addresses).decode()
+            ext["members"] = encode_body([name for name, each in others.items() if not each.is_foreign]).decode()
         me = self._replicator.identity
         ext |= Recovery(lineage=me.lineage, term=me.term, recovered=me.recovered).to_ext()
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)

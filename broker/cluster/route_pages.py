@@ -12,14 +12,16 @@ from msgspec import Raw, structs
 from broker.cluster.wire_forms import topic_config
 from broker.config import BrokerConfig
 from broker.log.metadata_ops import TEMPLATE_TOPIC
+from broker.metadata.directory import HEADER, RECORDS, Member, Share, auto_queues
 from broker.metadata.ops import TopicPut
 from broker.metadata.state import GroupState
-from broker.metadata.topics import topic_of
+from broker.metadata.topics import Topic, topic_of
 from broker.topics.keys import route_flags
 from broker.topics.mapping_forms import mapping_info
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_INHERIT
-from trimq.wire.body.base import encode_body
+from trimq.wire.body.base import UNSET, encode_body
+from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
 
@@ -64,7 +66,9 @@ def _object(members: bytearray) -> Raw:
 class AdvertisedTopics:
     """The topics of one replica group, with the permissions that a configuration leaves them."""
 
-    def __init__(self, state: GroupState, config: BrokerConfig) -> None:
+    def __init__(self, state: GroupState, config: BrokerConfig, *, is_copy: bool = False) -> None:
+        """A private copy of a store has no other replica groups."""
+        self._is_copy = is_copy
         self._state = state
         self._config = config
 
@@ -80,7 +84,21 @@ class AdvertisedTopics:
         if info is None:
             return None
         perm = info.perm & (self._config.permission | PERM_INHERIT)
-        return structs.replace(topic_config(info), perm=perm, topicSysFlag=route_flags(self._state.tables, info))
+        flags, keys = route_flags(self._state.tables, info), UNSET if self._is_copy else self._key_map(info) or UNSET
+        return structs.replace(topic_config(info), perm=perm, topicSysFlag=flags, keyMap=keys)
+
+    def _key_map(self, topic: Topic) -> dict[str, int]:
+        """Return the directory's key map. For a topic that a send has just created, it is what the home will record."""
+        rows = self._state.rows
+        if topic.renumbers or (header := rows.single(HEADER)) is None:
+            return {}
+        members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
+        if record is None and topic.name in self._state.topics.auto_created:
+            return auto_queues(
+                Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes), members
+            )
+        shares = record.shares if record is not None else {}
+        return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
 
     def table(self) -> Iterator[RoutePage]:
         """Yield the whole table, in at least one page. Each is read only when the one before it has been used."""

@@ -27,6 +27,7 @@ from broker.hooks import Component, background_task, on_connection_closed
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientLink, ClientTable, Consumer, DeclaredSubscription, ProducerMember
 from broker.metadata.state import GroupState
+from broker.producing.route_notices import RouteNotices
 from broker.replication.base import NotLeading, Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
@@ -38,9 +39,9 @@ from broker.store.message_store import MessageStore
 from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
-from trimq.remoting.server import ReplyTo
+from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.group import FEATURES, Hello, features_up_to
+from trimq.wire.body.group import FEATURES, ROUTE_NOTICES, Hello, features_up_to
 from trimq.wire.body.heartbeat import (
     ALL_SUBSCRIPTIONS_MAX,
     FILTER_TEXT_MAX,
@@ -82,7 +83,9 @@ class ClientProcessor(Component):
         members: GroupMembers,
         notices: PrefetchNotices,
         name_servers: NameServers,
+        route_notices: RouteNotices,
     ) -> None:
+        self._route_notices = route_notices
         self._config = config
         self._state = state
         self._store = store
@@ -318,6 +321,8 @@ class ClientProcessor(Component):
         if hasattr(reply, "data"):
             features = frozenset(each for each in (*_HELLO_WORDS, *FEATURES) if each in offered)
             reply.data = ClientIdentity(hello.clientId or request.header.client, features)
+        if ROUTE_NOTICES in offered and isinstance(reply, Connection):
+            self._route_notices.add(reply)
         own = Hello(
             clusterName=self._config.cluster_name,
             features=features_up_to(self._config.max_feature_level),

@@ -87,7 +87,7 @@ class SubscriptionRegistry(Component):
         """This term's usage of topics that get no subscription: of dead-letter topics, and of others with a limit."""
         self._wake = trio.Event()
         self.fetch_remote: Callable[[str], Awaitable[None]] | None = None
-        """Copies a topic's subscriptions from the other replica groups."""
+        """Copies a consumer group's subscriptions from the directory."""
         self._state.on_topics.append(self._observed.clear)
         self._state.on_groups.append(self._observed.clear)
 
@@ -187,7 +187,7 @@ class SubscriptionRegistry(Component):
             return
         unknown = info is None or (self.get(info, topic) is None and self.by_pattern(info, name) is None)
         if unknown and any(queue.count_from(0) for queue in self._queues.served(topic)):
-            await self.fetch_remote(name)
+            await self.fetch_remote(group)
 
     def pattern(self, group: GroupInfo, pattern: str) -> Subscription | None:
         """Return a group's subscription to a pattern.
@@ -374,27 +374,40 @@ class SubscriptionRegistry(Component):
 
     # --- between replica groups
 
-    def records(self, group: GroupInfo) -> Iterator[SubscriptionRecord]:
-        """Yield a group's subscriptions in no particular order."""
+    def names(self, group: GroupInfo) -> list[str]:
+        """Return the topics and patterns for which a group may have a `record`."""
         state = self._state
         tids = {tid_of(key) for key in state.offsets.of_group(group.gid)}
         named = {topic.name for tid in tids if (topic := state.topics.by_id.get(tid)) is not None}
-        named.update(name for name in state.tables.subscriptions.topics(group.gid) if "*" not in name)
-        found = {name: state.tables.subscriptions.get(group.gid, name) or Subscription() for name in named}
-        for name, each in (found | self._patterns(group)).items():
-            if self._is_tracked(group.name, name):
-                retries = pop_retries(state.tables, group.name, name)
-                yield SubscriptionRecord(
-                    group=group.name,
-                    topic=name,
-                    sinceMs=each.since_ms,
-                    start=each.start,
-                    mode=each.mode,
-                    expression=each.expression,
-                    expressionType=each.expression_type,
-                    retryTopics=() if retries is None else (retries.name,),
-                    readers=each.readers,
-                )
+        return sorted(named.union(state.tables.subscriptions.topics(group.gid), patterns_of(group.settings)))
+
+    def records(self, group: GroupInfo) -> Iterator[SubscriptionRecord]:
+        """Yield a group's subscriptions."""
+        return filter(None, (self.record(group, name) for name in self.names(group)))
+
+    def record(self, group: GroupInfo, name: str) -> SubscriptionRecord | None:
+        """Return a group's subscription to a topic or a pattern, as other replica groups get it."""
+        tables = self._state.tables
+        if "*" in name:
+            found = self.pattern(group, name)
+        elif (topic := tables.topics.get(name.encode())) is not None:
+            found = self.get(group, topic)
+        else:
+            found = tables.subscriptions.get(group.gid, name)
+        if found is None or not self._is_tracked(group.name, name):
+            return None
+        retries = pop_retries(tables, group.name, name)
+        return SubscriptionRecord(
+            group=group.name,
+            topic=name,
+            sinceMs=found.since_ms,
+            start=found.start,
+            mode=found.mode,
+            expression=found.expression,
+            expressionType=found.expression_type,
+            retryTopics=() if retries is None else (retries.name,),
+            readers=found.readers,
+        )
 
     async def merge(self, records: Sequence[SubscriptionRecord]) -> None:
         """Add the subscriptions that are missing locally. If both sides have one, the older start wins.

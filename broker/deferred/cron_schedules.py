@@ -33,7 +33,7 @@ from broker.log.admission import Admission
 from broker.log.charging import schedule_charges
 from broker.log.requests import NO_HOST, PutMessage
 from broker.metadata.ops import LEVEL_4, LEVEL_7, LEVEL_8, Op
-from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
+from broker.metadata.row_kinds import SCHEDULE_CLAIMS, SCHEDULES, SCHEDULES_DUE, Claim, CronSchedule
 from broker.metadata.state import Deleted, GroupState
 from broker.metadata.tables import Tables
 from broker.metadata.topic_rules import Use, conflict
@@ -152,6 +152,14 @@ class _ScheduleHeader(Header, frozen=True, kw_only=True):
     flag: I32 = 0
     due_ms: I64 | None = None
     """For a schedule that moves here, its next occurrence, which may be overdue."""
+
+
+class _ClaimHeader(Header, frozen=True, kw_only=True):
+    topic: str
+    worker: I64
+    """A random number."""
+    age_ms: I64
+    """The time since its start."""
 
 
 class CronSchedules(DeliveryLoop):
@@ -277,6 +285,20 @@ class CronSchedules(DeliveryLoop):
         topic = self._admission.view.topic(header.topic.encode())
         if topic is not None and self._state.settings.feature_level >= LEVEL_4:
             await self._admission.apply(_ending((topic.tid, header.name)))
+        return request.success()
+
+    @route(RequestCode.CLAIM_SCHEDULE, pool="client", right=SEND)
+    async def claim(self, request: Request) -> bytes:
+        """Record a worker's start, unless a later one is recorded. The response's `superseded` says so."""
+        if self._state.settings.feature_level < LEVEL_8:
+            raise Refused(ResponseCode.REQUEST_CODE_NOT_SUPPORTED, "claims of schedules need feature level 8")
+        header = _ClaimHeader.from_ext(request.ext)
+        tid, started_ms = self._topic(header.topic).tid, self._admission.steady_time() - max(0, header.age_ms)
+        known = self._admission.view.tables.rows.get(SCHEDULE_CLAIMS, tid)
+        if known is not None and known.worker != header.worker and known.started_ms > started_ms:
+            return request.success({"superseded": "true"})
+        if known is None or known.worker != header.worker:
+            await self._admission.apply([SCHEDULE_CLAIMS.put(tid, Claim(header.worker, started_ms))])
         return request.success()
 
     @route(RequestCode.LIST_SCHEDULES, pool="client", right=LOGIN)

@@ -29,6 +29,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import structs
 
 from broker.config import BrokerConfig
+from broker.metadata.directory import HEADER, RECORDS
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
@@ -48,12 +49,15 @@ from trimq.logs import ThrottledLog
 from trimq.message import properties
 from trimq.message.compression import decompress
 from trimq.message.ids import host_text, offset_message_id, parse_offset_message_id
-from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX, check_topic
+from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX, check_topic, is_users_topic
+from trimq.message.permissions import PERM_READ_WRITE
 from trimq.message.record import Record
 from trimq.message.sysflag import COMPRESSED, COMPRESSION_ZLIB, TRANSACTION_PREPARED
+from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.send import SendHeader, SendResponse
 from trimq.wire.reasons import Reason, reason_of
 
@@ -304,6 +308,13 @@ def _check_type(name: str, topic: Topic | None, kind: int) -> None:
         )
 
 
+def _creation(topic: str) -> Command:
+    header = CreateTopicHeader(
+        topic=topic, read_queue_nums=QUEUES_OF_NEW, write_queue_nums=QUEUES_OF_NEW, perm=PERM_READ_WRITE, auto=True
+    )
+    return Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=header.to_ext())
+
+
 def _in_order(
     exchange: Exchange, requests: Commands, keys: Sequence[Hashable]
 ) -> Generator[Commands, Commands, Commands]:
@@ -382,6 +393,9 @@ class Sending:
             known = self._state.topics.get(topic.encode())
             if known is None:
                 validate_name(check_topic, topic, Code.ILLEGAL_TOPIC)
+                if kind != pb.LITE and self._is_unrecorded(topic):
+                    yield [_creation(topic)]  # if it fails, the send says why
+                    known = self._state.topics.get(topic.encode())
             _check_type(topic, known, kind)
             raw = properties_of(message, kind)
             key = system.message_group if kind == pb.FIFO else implied_key(known, system.keys)
@@ -408,6 +422,12 @@ class Sending:
         else:
             response.status.MergeFrom(common([entry.status for entry in response.entries]))
         return response
+
+    def _is_unrecorded(self, topic: str) -> bool:
+        """Return whether a directory lacks a topic. Then the home creates it, so that its first keys need not move."""
+        rows, config = self._state.rows, self._config
+        has_record = is_users_topic(topic, config.cluster_name, config.broker_name) and rows.single(HEADER) is not None
+        return has_record and rows.get(RECORDS, (TOPIC, topic)) is None
 
     def _request(self, message: pb.Message, owner: str, queue: int, raw: str, body: bytes, flags: int) -> Command:
         topic = message.topic.name

@@ -17,8 +17,8 @@ from broker.consuming.lite.origin import client_address
 from broker.consuming.lite.reach import must_reach_all
 from broker.hooks import Component
 from broker.log.charging import current_payer
+from broker.metadata.directory import shares_elsewhere
 from broker.metadata.state import GroupState
-from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.topics.owners import AGAIN_S, WAIT_S
@@ -91,8 +91,8 @@ class LiteSpreading(Component):
         return is_addition and not change.intended and not must_reach_all(self._state.tables, change)
 
     async def _other_groups(self, topic: str) -> list[str]:
-        """Return the topic's other replica groups. The catalog has those that are down, and the route the newest."""
-        groups = set(kinds_elsewhere(self._state.tables, topic))
+        """Return the topic's other replica groups. The directory has those that are down, and the route the newest."""
+        groups = set(shares_elsewhere(self._state.rows, topic))
         with trio.move_on_after(ROUTE_WAIT_S):
             groups.update(queues.brokerName for queues in (await self._queues.owners.route(topic)).queueDatas)
         return sorted(groups - {self._config.broker_name})

@@ -30,6 +30,7 @@ from trimq.wire.reasons import Reason
 __all__ = [
     "OverQuota",
     "Payer",
+    "charged_to",
     "copy_charges",
     "current_payer",
     "lacks_room",
@@ -39,6 +40,7 @@ __all__ = [
     "paid_alike",
     "payer_of_group",
     "payer_of_topic",
+    "paying_account",
     "require_room",
     "schedule_charges",
     "unpaid",
@@ -107,6 +109,11 @@ def unpaid() -> Iterator[None]:
         _payer.reset(token)
 
 
+def charged_to(account: Account | None) -> Payer:
+    """Return a block in which the broker writes for an account, whose request went to another replica group."""
+    return Payer(lambda: account, lambda _name, _quota: None, lambda _account, _size: False)
+
+
 def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
     """Return the ops, followed by those that record their charges. Raises `OverQuota`."""
     if tables.settings.feature_level < LEVEL_7:
@@ -120,7 +127,7 @@ def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
 
 def schedule_charges(tables: Tables, key: tuple[int, str], send_rate: int) -> list[Op]:
     """Return the ops that charge a schedule, with its bytes per second, to whoever declares it. Raises `OverQuota`."""
-    kind, account = CHARGES[Quota.SCHEDULES], _paying_account()
+    kind, account = CHARGES[Quota.SCHEDULES], paying_account()
     if tables.settings.feature_level < LEVEL_7 or (not account and tables.rows.get(kind, key) is None):
         return []
     charge = kind.put(key, Charge(account, send_rate=send_rate)) if account else kind.delete(key)
@@ -140,7 +147,7 @@ def lite_charges(tables: Tables, gid: int, counts: Mapping[str, tuple[int, int]]
         known = tables.rows.get(kind, (gid, client_id))
         account = known.account if known else ""
         if after > before:
-            account = _paying_account() or account
+            account = paying_account() or account
         if account and after != before:
             key = gid, client_id
             count = min(after, (known.objects if known else 0) + after - before)  # the others count for nobody
@@ -184,7 +191,7 @@ def over_quota(account: Account, quota: str) -> OverQuota:
 
 
 def _require_room_for(tables: Tables, charges: Sequence[ProgressPut | ProgressDel]) -> None:
-    if _paying_account():
+    if paying_account():
         added = Counter[tuple[str, str]]()
         for charge in charges:
             if isinstance(charge, ProgressPut):
@@ -216,7 +223,7 @@ def on_behalf_of(account: Account | None) -> Iterator[None]:
     The sender's connection serves other accounts too, so it is left to the sender to count a refusal and pause.
     """
     payer = _payer.get()
-    if account is None or payer is None or _paying_account():
+    if account is None or payer is None or paying_account():
         yield
         return
     with Payer(lambda: account, lambda _name, _quota: None, payer.scanned):
@@ -225,7 +232,7 @@ def on_behalf_of(account: Account | None) -> Iterator[None]:
 
 def require_room(tables: Tables, quota: Quota, count: int) -> None:
     """Raise `OverQuota` unless the current request may create this many more."""
-    _require_room(tables, _paying_account(), quota, count)
+    _require_room(tables, paying_account(), quota, count)
 
 
 def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
@@ -238,12 +245,12 @@ def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
 
 def lacks_room(tables: Tables, quota: str, count: int) -> bool:
     """Return whether this many more objects would exceed the quota of the request's account. It counts no refusal."""
-    account = tables.accounts.by_name.get(_paying_account())
+    account = tables.accounts.by_name.get(paying_account())
     limit = None if account is None else account.limit(quota)
     return account is not None and limit is not None and tables.progress.total((account.name, quota)) + count > limit
 
 
-def _paying_account() -> str:
+def paying_account() -> str:
     """Return the name of the account that made the current request, or "" for an admin or the broker itself."""
     payer = _payer.get()
     account = payer.account() if payer is not None and payer.is_active else None
@@ -255,9 +262,9 @@ def _charges(tables: Tables, op: Op, entry: Sequence[Op]) -> Sequence[ProgressPu
         case TopicPut() if charge := _topic_charge(tables, op, entry):
             return [charge]
         case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id and GroupDel(gid, True) not in entry:
-            return _group_charges(tables, gid, "" if _is_bookkeeping(tables, name) else _paying_account())
+            return _group_charges(tables, gid, "" if _is_bookkeeping(tables, name) else paying_account())
         case ProgressPut(kind=SUBSCRIPTIONS.name as kind, key=key):
-            if tables.progress.get(kind, key) is None and (account := _paying_account()):
+            if tables.progress.get(kind, key) is None and (account := paying_account()):
                 return [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account))]
         case ProgressDel(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
             return [CHARGES[_QUOTA_OF_ROW[kind]].delete(key)]
@@ -291,7 +298,7 @@ def _topic_charge(tables: Tables, op: TopicPut, entry: Sequence[Op]) -> Progress
     grows = known is None or queues > max(known.read_queues, known.write_queues)
     is_free = queues == 1 and (op.name == TRACE_TOPIC or _serves_a_group(tables, op.name, entry))
     if grows and not is_free and not names.is_reserved(op.name):
-        account = _paying_account() or account
+        account = paying_account() or account
     return kind.put(op.tid, Charge(account, queues)) if account else None
 
 

@@ -29,10 +29,12 @@ from broker.log.requests import (
     PutMessage,
     Refused,
     Response,
+    Sequenced,
     failure_frame,
     refusal_frame,
 )
 from broker.log.resends import Resend, Suspect
+from broker.log.sequences import validate_sequence
 from broker.metadata.id_window import id_key
 from broker.metadata.producers import (
     ProducerState,
@@ -280,6 +282,12 @@ class Duplicates:
         assert run is not None
         self.note_duplicate(req, 1)
         self.respond_stored(req, self._places_of(run), response)
+
+    def place_of(self, req: PutMessage, sequence: Sequenced) -> Placed | None:
+        """Return where a single message was stored with this sequence, or None if it was not."""
+        result, state, _ = validate_sequence(self._leader_term.leading, sequence, 1)
+        run = find_run(state, sequence[2], 1) if state is not None and result is SequenceResult.DUPLICATE else None
+        return None if run is None else self.located(req, self._places_of(run))[0]
 
     def _places_of(self, run: SequenceRun) -> list[StoredAt]:
         """Return the locations of a run's messages."""

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from broker.accounts import Account
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
+from broker.metadata.directory import HEADER, Share, shares_elsewhere
 from broker.metadata.groups import KEPT_GROUPS_COUNT, Groups
 from broker.metadata.ops import (
     LEVEL_7,
@@ -30,15 +31,15 @@ from broker.metadata.ops import (
     TopicPut,
 )
 from broker.metadata.retry_topics import is_retry, named_owner
-from broker.metadata.row_kinds import DELETED_TOPICS
+from broker.metadata.row_kinds import DELETED_TASKS, DELETED_TOPICS
 from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
-from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
 from trimq.message.names import QUARANTINE_GROUP, is_derived, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.body.quotas import LEVEL_8_QUOTAS
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -111,12 +112,12 @@ def create_topic(
             ResponseCode.TOPIC_NOT_EXIST,
             f"topic {text!r} does not exist and cannot be created automatically; create it first (updateTopic)",
         )
-    if elsewhere := kinds_elsewhere(tables, text):
-        group, kind = min(elsewhere.items())
+    if elsewhere := shares_elsewhere(tables.rows, text):
+        group = min(elsewhere)
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST,
-            f"topic {text!r} is {kind} in replica group {group} and cannot be created here automatically; start "
-            "that replica group if it is down, or create the topic here (updateTopic)",
+            f"topic {text!r} is {elsewhere[group].kind or 'stored'} in replica group {group} and cannot be created "
+            "here automatically; start that replica group if it is down, or create the topic here (updateTopic)",
         )
     _check_topic_room(tables.topics, text)
     most, perm = (rules.default_queues, PERM_READ_WRITE | PERM_INHERIT) if template is None else (
@@ -126,6 +127,11 @@ def create_topic(
         "creating a topic automatically for a send (set autoCreateTopicEnable=false to prevent this)",
         extra={"topic": text},
     )
+    if tables.rows.single(HEADER) is not None:
+        tables.topics.auto_created.add(text)
+    task = dict(tables.rows.single(DELETED_TASKS) or ()).get(text)
+    if task is not None and tables.groups.get(task.attributes[KEEP_FOR_GROUP]) is not None:
+        return op_for(None, replace(task.put(text), tid=tables.topics.highest + 1, perm=perm & ~PERM_INHERIT))
     return _new(tables, text, max(1, min(default_queues, most)), perm & ~PERM_INHERIT, UNIT if unit else 0)
 
 
@@ -145,6 +151,7 @@ def topic_change(
     known = tables.topics.get(name.encode())
     if known is None:
         _check_topic_room(tables.topics, name)
+        tables.topics.auto_created.discard(name)
     tid = tables.topics.highest + 1 if known is None else known.tid
     settings = TopicPut(
         tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {})
@@ -171,15 +178,21 @@ def with_resets(tables: Overlaid, ops: Sequence[Op], readers_of: Callable[[str],
 
 
 def with_deleted_ids(tables: Overlaid, ops: Sequence[Op]) -> Sequence[Op]:
-    """Return ops that delete topics, followed by the one that remembers their ids."""
-    topics = (tables.topics.by_id.get(op.tid) for op in ops if isinstance(op, TopicDel))
-    deleted = [(topic.name, topic.tid) for topic in topics if topic is not None]
+    """Return ops that delete topics, followed by those that remember their ids, and the settings of tasks."""
+    deleted = [topic for op in ops if isinstance(op, TopicDel) and (topic := tables.topics.by_id.get(op.tid))]
     if any(isinstance(op, GroupDel) for op in ops):  # its retries and dead letters are nobody's jobs
-        deleted = [each for each in deleted if not is_derived(each[0])]
+        deleted = [topic for topic in deleted if not is_derived(topic.name)]
     if not deleted or tables.settings.feature_level < LEVEL_8:
         return ops
-    known = tables.rows.single(DELETED_TOPICS) or ()
-    return [*ops, DELETED_TOPICS.put((*known, *deleted)[-DELETED_IDS_MAX:])]
+    ids = (*(tables.rows.single(DELETED_TOPICS) or ()), *((topic.name, topic.tid) for topic in deleted))
+    known = tables.rows.single(DELETED_TASKS) or ()
+    tasks = dict(known)
+    for topic in deleted:
+        tasks.pop(topic.name, None)
+        if KEEP_FOR_GROUP in topic.attributes and not topic.renumbers:
+            tasks[topic.name] = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
+    kept = tuple(tasks.items())[-DELETED_IDS_MAX:]
+    return [*ops, DELETED_TOPICS.put(ids[-DELETED_IDS_MAX:]), *([DELETED_TASKS.put(kept)] if kept != known else ())]
 
 
 def create_group(

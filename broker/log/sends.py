@@ -226,14 +226,17 @@ class Sends:
         response: Response,
         conclude: Callable[[Sequence[Placed]], tuple[Op, bytes]],
         op_bytes: int,
+        sequence: Sequenced | None = None,
     ) -> None:
         """Admit messages for any topics in one entry, without deduplication. Raises the same errors as `put`.
 
         `conclude` is called with their locations. It returns an op of at most `op_bytes` for the same entry, and the
-        success response.
+        success response. The `sequence` of a single message is recorded if it is its producer's next.
         """
         term = self.leader_term.leading
-        batch, stored = self._store(term, [(req, _alone(req)) for req in reqs], MARK_BYTES * len(reqs) + op_bytes)
+        numbers = [(sequence, 1)] if sequence and validate_sequence(term, sequence, 1)[0] is SequenceResult.NEW else []
+        beside = (MARK_BYTES + RUN_BYTES) * len(reqs) + op_bytes
+        batch, stored = self._store(term, [(req, _alone(req)) for req in reqs], beside, numbers)
         self.add_marks(term, batch, reqs, stored)
         op, frame = conclude(stored)
         term.add_ops(batch, [op], [encode_op(op)])

@@ -28,7 +28,7 @@ import msgspec
 import trio
 
 from broker.auth.rights import CREATE_TOPIC
-from broker.cluster.catalog import shared_groups
+from broker.cluster import shared_groups
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog

@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 import trio
 
-from broker.cluster.catalog.sources import CatalogSources
+from broker.cluster.other_groups import OtherGroups
 from broker.consuming.rewinding import RecoveryRewind
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
@@ -117,7 +117,7 @@ class OwnershipCheck(Component):
         admission: Admission,
         replicator: RaftReplicator,
         peers: Peers,
-        sources: CatalogSources,
+        others: OtherGroups,
         owners: Owners,
         moves: Moves,
         rewind: RecoveryRewind,
@@ -128,7 +128,7 @@ class OwnershipCheck(Component):
         self._state = admission.state
         self._replicator = replicator
         self._peers = peers
-        self._sources = sources
+        self._others = others
         self._owners = owners
         self._moves = moves
         self._rewind = rewind
@@ -201,7 +201,7 @@ class OwnershipCheck(Component):
 
     async def _require_loss(self, groups: Collection[str]) -> None:
         """Raise `Refused` unless these replica groups confirm a loss. Without accounts, anyone could claim one."""
-        addresses = await self._sources.groups() or {}
+        addresses = await self._others.groups() or {}
         reports = await self._reports({group: addresses.get(group, "") for group in groups}, "")
         for group in sorted(groups):
             if group not in reports or not reports[group].unresolved:
@@ -215,7 +215,7 @@ class OwnershipCheck(Component):
             return
         self._moves.resolved.clear()
         logged = ""
-        while await self._sources.groups() is None:  # noqa: ASYNC110  (polls another process)
+        while await self._others.groups() is None:  # noqa: ASYNC110  (polls another process)
             await trio.sleep(RETRY_S)
         await trio.sleep(0 if self._copied else REGISTER_S)
         while problem := await self._problem_of(self._resolve_all()):
@@ -234,7 +234,7 @@ class OwnershipCheck(Component):
         return ""
 
     async def _resolve_all(self) -> None:
-        addresses = await self._sources.groups()
+        addresses = await self._others.groups()
         if addresses is None:
             raise _unavailable("no name server responds")
         addresses = {group: "" for group in self._copied if group != self._name} | addresses
@@ -259,7 +259,7 @@ class OwnershipCheck(Component):
         for group, address in sorted(addresses.items()):
             if not address:
                 raise _unavailable(f"{group} is down or has no leader")
-            response = await self._sources.request(address, Command(code=RequestCode.GET_QUEUE_CHAINS, ext=dict(ext)))
+            response = await self._others.request(address, Command(code=RequestCode.GET_QUEUE_CHAINS, ext=dict(ext)))
             if response.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 reports[group] = _Report.from_json(succeeded(response).body)
             elif topic and group in ((await self._owners.route(topic, max_age_s=0)).topicQueueMappingByBroker or ()):
@@ -340,7 +340,7 @@ class OwnershipCheck(Component):
             if not (address := addresses.get(chain[-1].group)):
                 raise _unavailable(f"{chain[-1].group}, the owner of queue {queue} of topic {topic}, is down")
             body = _Shorten(topic=topic, queue=queue, sizes=sizes).to_json()
-            succeeded(await self._sources.request(address, Command(code=RequestCode.SHORTEN_ITEMS, body=body)))
+            succeeded(await self._others.request(address, Command(code=RequestCode.SHORTEN_ITEMS, body=body)))
         info = await self._owners.topic(topic)
         if queue in info.mapping.chains:
             mapping = replace(info.mapping.with_chains({queue: chain}), leaving=info.mapping.leaving - {queue})

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import cbor2
-import msgspec
 
 from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.charges import CHARGES
+from broker.metadata.directory import HEADER, OWNER, RECORDS, Share
 from broker.metadata.holds import HOLDS
 from broker.metadata.idempotency import KEY_TIME, KEYS, KEYS_ADOPTED, PLACEMENTS
 from broker.metadata.ops import Scalar
@@ -30,6 +30,7 @@ __all__ = [
     "CATALOG_STATE",
     "CLOCK_SHIFT",
     "DELAY_OFFSETS",
+    "DELETED_TASKS",
     "DELETED_TOPICS",
     "DOUBTED_FOR",
     "EPOCHS",
@@ -57,12 +58,14 @@ __all__ = [
     "SAVEPOINT_ENDS",
     "SCHEDULES",
     "SCHEDULES_DUE",
+    "SCHEDULE_CLAIMS",
     "SENT_BACK",
     "SINGLE_ROWS",
     "SURVIVED_TO",
     "TRIMMED",
     "WRITABLE_UNTIL",
     "CatalogState",
+    "Claim",
     "ClockShift",
     "CronSchedule",
     "owners_of",
@@ -90,6 +93,9 @@ TRIMMED: Final = RowKind[int, int]("trimmed", (Part.QUEUE,), NUMBER)
 
 DELETED_TOPICS: Final = SingleRow("deleted topics", "ids", packed(tuple[tuple[str, int], ...]))
 """The names and ids of the topics that were deleted last, by which the key index finds their jobs. From level 8 on."""
+
+DELETED_TASKS: Final = SingleRow("deleted topics", "tasks", packed(tuple[tuple[str, Share], ...]))
+"""The same for the topics of tasks, with their settings, with which a send creates them again."""
 
 # --- consumer groups
 
@@ -156,6 +162,16 @@ SCHEDULES: Final = RowKind[tuple[int, str], CronSchedule](
 SCHEDULES_DUE: Final = RowKind[tuple[int, str], int]("schedule due", (Part.TOPIC, Part.TEXT), NUMBER, separator=":")
 """The time of each schedule's next occurrence."""
 
+
+class Claim(NamedTuple):
+    worker: int
+    started_ms: int
+    """In steady time."""
+
+
+SCHEDULE_CLAIMS: Final = RowKind[int, Claim]("schedule claim", (Part.TOPIC,), packed(Claim))
+"""For a task's topic, the last to start of the workers that have decided on its schedule. From level 8 on."""
+
 # --- savepoints
 
 SAVEPOINTS: Final = RowKind[str, SavepointRow](
@@ -180,19 +196,9 @@ def _read_catalog_state(stored: Scalar) -> CatalogState:
 CATALOG_STATE: Final = SingleRow("catalog", "state", Codec[CatalogState](lambda state: state, _read_catalog_state))
 """How far the replica group has copied its cluster's catalog."""
 OTHER_GROUPS: Final = SingleRow[Mapping[str, str]]("catalog", "groups", packed(dict[str, str]))
-"""The cluster's other replica groups, each with one of its addresses. A name server that restarts learns them again."""
-
-
-def _pack_kinds(kinds: Mapping[str, str]) -> bytes:
-    return msgspec.msgpack.encode(kinds, order="sorted") if kinds else b""
-
-
-def _unpack_kinds(stored: bytes) -> dict[str, str]:
-    return msgspec.msgpack.decode(stored, type=dict[str, str]) if stored else {}
-
-
-KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,), as_bytes(_pack_kinds, _unpack_kinds))
-"""Topic name → replica group → the topic's kind there. A local topic of that name does not own the row."""
+"""The cluster's other replica groups, each with one of its addresses, until there is a directory."""
+KINDS_ELSEWHERE: Final = RowKind[str, bytes]("topic kind", (Part.TEXT,), as_bytes(bytes, bytes))
+"""Written and read by releases up to 0.4, like `OTHER_GROUPS`. Both stay, for a rollback."""
 
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 """The term of the last accepted loss after which the consumers were sent back to their committed offsets."""
@@ -245,12 +251,14 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     PLACEMENTS,
     KEYS_ADOPTED,
     ITEMS_RELEASED,
+    RECORDS,
     REDRIVEN,
     REWOUND,
     SAVEPOINTS,
     SAVEPOINT_ENDS,
     SCHEDULES,
     SCHEDULES_DUE,
+    SCHEDULE_CLAIMS,
     SENT_BACK,
     SKIPS,
     SUBSCRIPTIONS,
@@ -261,11 +269,14 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
 SINGLE_ROWS: Final = (
     CATALOG_STATE,
     CLOCK_SHIFT,
+    DELETED_TASKS,
     DELETED_TOPICS,
     DOUBTED_FOR,
     EPOCHS,
     EXPIRING_RETRIES,
     FAILOVERS,
+    HEADER,
+    OWNER,
     HIGHEST_OLD_TOPIC,
     LOST_TAIL,
     OTHER_GROUPS,

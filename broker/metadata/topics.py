@@ -288,6 +288,7 @@ class Topics:
         "_forgotten",
         "_recent",
         "_retries",
+        "auto_created",
         "by_id",
         "by_name",
         "changes",
@@ -329,6 +330,8 @@ class Topics:
         """The same for the topics that are kept until done."""
         self.sorted_names = SortedNames()
         """Only for the applied state."""
+        self.auto_created: set[str] = set() if base is None else base.auto_created
+        """Those that this replica has created automatically and not yet reported to the directory. It is not stored."""
         self.changes = 0
         """The number of topic changes in this process."""
         self._recent: deque[str] = deque(maxlen=RECENT_MAX)
@@ -380,7 +383,8 @@ class Topics:
         missed = self.changes - changes
         return set(islice(reversed(self._recent), missed)) if missed <= len(self._recent) else None
 
-    def _changed(self, name: str) -> None:
+    def touch(self, name: str) -> None:
+        """Count a topic as changed."""
         self.changes += 1
         self._recent.append(name)
         if len(self._recent) > RECENT_MIN + 2 * len(self.by_id):
@@ -406,7 +410,7 @@ class Topics:
         if info.is_kept:
             self.kept[info.name] = info
         self.highest = max(self.highest, info.tid)
-        self._changed(info.name)
+        self.touch(info.name)
 
     def delete(self, tid: int, position: int = 0) -> Topic | None:
         """Delete a topic by the entry at `position`. Return it, or None if it does not exist, which is harmless."""
@@ -425,7 +429,7 @@ class Topics:
         self.deleted[name] = self.last_deleted = position
         for part in _outer_parts(info.name):
             self._retries.discard(part, info.name)
-        self._changed(info.name)
+        self.touch(info.name)
         return info
 
     def forget_old_deletions(self) -> None:

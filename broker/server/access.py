@@ -95,7 +95,7 @@ class Access:
         self.expected = False
         """Whether the log has accounts that may not be applied to the table yet."""
         self.locked = False
-        """Whether the cluster has accounts but this group has none yet (`broker.cluster.catalog.account_lock`)."""
+        """Whether the cluster has accounts but this group has none yet (`broker.cluster.account_lock`)."""
         self.neighbour: Callable[[], Access | None] = lambda: None
         """Returns another replica in this process that has the cluster's accounts, if any."""
         self.is_suspended: Callable[[str], bool] = lambda name: False
@@ -407,6 +407,21 @@ class Access:
             except Refused:
                 return False
         return known and account.may(CLUSTER, self._cluster, (GET,), host_of(peer))
+
+    def admin_secret(self, name: str, peer: str, is_proven: Callable[[str], object]) -> str:
+        """Return the secret of an admin that a request proves to know, without a signature. Raises `Refused`."""
+        if self.locked or self.is_suspended(name):
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica is catching up on accounts: try again")
+        account = self._accounts.get(name)
+        for secret in account.secrets if account is not None and account.admin and not account.disabled else ():
+            if is_proven(secret.text):
+                if self._before_login is not None:
+                    self._before_login(name, host_of(peer))
+                return secret.text
+        remark = f"authentication failed for {name[:64]!r}: no such admin, wrong secret, or disabled"
+        if name:
+            self._refusal_log.warning("request refused", peer, request=RequestCode.POLL_DIRECTORY.name, reason=remark)
+        raise Refused(ResponseCode.NO_PERMISSION, remark, Reason.LOGIN_FAILED.ext)
 
     def last_use(self, name: str, since_ms: int) -> float | None:
         """Return the `trio.current_time()` at which the account last used this older secret here, or None."""

@@ -71,11 +71,12 @@ _NAME_SERVER = "this is a name server request: send it to a name server"
 
 REFUSALS: Mapping[int, str] = MappingProxyType(
     {
-        **dict.fromkeys((39, 40, 220, 221, 326), _TO_CLIENTS),
+        **dict.fromkeys((39, 40, 220, 221, 326, 9122), _TO_CLIENTS),
+        **dict.fromkeys((9072, 9075, 9083), "the directory has replaced this request: upgrade the sender"),
         **dict.fromkeys((43, 45, 60), _FOLLOWER),
         61: "use `trimq message delayed` to list delayed messages",
         **dict.fromkeys((100, 101, 102, 103, 104, 106, 205, 206, 216, 217, 219, 224), _NAME_SERVER),
-        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9072), _NAME_SERVER),
+        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904), _NAME_SERVER),
         905: "there is no acting master: each replica group elects or promotes its leader",
         54: "account secrets are never returned: `mqadmin listUser` and `listAcl` show everything else",
         353: "reading cannot be forbidden per topic yet: disable consumeEnable for the consumer group (updateSubGroup)",

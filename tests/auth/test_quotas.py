@@ -456,7 +456,8 @@ async def test_a_topic_counts_although_the_grpc_send_that_creates_it_was_forward
             with suppress(TrimqError):
                 await channel.call("SendMessage", pb.SendMessageRequest(messages=[message]))
     await trio.sleep(1)
-    assert len([topic for topic in await root.admin.list_topics() if topic.name.startswith("new-")]) == 2
+    created = [topic for topic in await root.admin.list_topics() if topic.name.startswith("new-")]
+    assert [list(topic.brokers) for topic in created] == [["broker-a", "broker-b"]]
 
 
 @with_quotas()

@@ -108,7 +108,9 @@ async def test_every_request_is_authorized_as_the_permission_table_specifies(aut
                 await user.request(code, fields(code, name), BODIES.get(code, b""))
             ).code != ResponseCode.NO_PERMISSION
 
-        for code in (*RIGHTS, *NOT_SERVED):
+        for user in (nobody, thief, admin, *users.values()):  # it has a proof in its body, instead of a signature
+            assert not await admits(user, Code.POLL_DIRECTORY)
+        for code in (*(code for code in RIGHTS if code != Code.POLL_DIRECTORY), *NOT_SERVED):
             needs = RIGHTS.get(code, ADMIN)
             for user in (nobody, thief):
                 assert await admits(user, code) is (needs is OPEN), code

@@ -23,6 +23,7 @@ from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import open_user
 from tests.cli.site import Site, open_site
 from tests.replication.raft_cluster import bring_back, copy_of
+from tests.support.world import LoopClock
 from trimq.admin.placement import Placement
 from trimq.message.record import unpack_records
 
@@ -101,7 +102,7 @@ async def test_two_histories_in_one_term_are_reported_and_the_advice_keeps_the_n
     async def send(body, times):
         async with open_user(site.world, (await site.a.ready()).replica().address) as user:
             for _ in range(times):
-                assert (await user.send("T", body)).code == 0
+                assert (await user.send("T", body, born_timestamp=LoopClock().wall_ms())).code == 0
         await trio.sleep(1)
 
     async with open_site(monkeypatch, autojump_clock) as site:

@@ -126,6 +126,7 @@ WHOLE_CLUSTER = {
     "broker list": "",
     "broker show": "broker-a",
     "broker set": "fileReservedTime 48",
+    "broker home": "broker-a",
     "broker transfer": "broker-a",
     "broker add-replica": "broker-a 10.0.0.1:10911 --wait 0",
     "broker promote-learner": "broker-a n1 --wait 0",
@@ -408,7 +409,7 @@ OF_A_GROUP = (
 )
 OF_A_JOB = "job find_jobs retry_job cancel_job"
 OF_AN_ACCOUNT = "account quotas enable_account rotate_secret finish_rotation delete_account"
-OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group"
+OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group move_home"
 OF_A_NODE = "transfer_leader promote_learner remove_replica promote_master trust_log"
 NAME_SERVER_CALLS = {"cluster", "route", "topics", "replicas", "namesrv_config", "set_writable", "forget_replica_group"}
 ERRORS_IN_THE_RESULT = {"invoke", "diagnose", "replica_groups", "nodes"}

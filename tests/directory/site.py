@@ -27,6 +27,9 @@ def run(scenario, replication="single"):
         for _ in GROUPS:
             await cluster.add_group()
         await cluster.wait_until_whole()
+        await trio.sleep(3)
+        async with sim.client() as mq:
+            await mq.admin.move_home(A)
         results.append(await scenario(cluster))
 
     with simulated_tools():
@@ -78,7 +81,7 @@ OUTAGES = {
     "a group is down, and the name servers restart": Outage(C, restarts_name_servers=True),
     "a group was down for long": Outage(C, 100, has_ended=True),
 }
-"""The first group is the one that would found the directory."""
+"""The first group is the home of the directory."""
 
 
 async def succeeded(calls: dict[object, Callable[[], Awaitable[object]]]) -> set:

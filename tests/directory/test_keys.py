@@ -23,14 +23,6 @@ WAIT_INSTEAD = {"idempotent_send", "ordered_task"}
 LEAVE_AT_ONCE = {"celery"}
 """Their keys go to any other replica group as soon as their own is down."""
 
-BROKEN = {
-    "a group is down, and the name servers restart": {  # a new client cannot know that group's queues
-        "celery misplaces",
-        *(f"{way} fails" for way in SENDERS.keys() - {"grpc", "idempotent_send", "celery"}),
-    },
-    ("new queues", 2): {f"{way} misplaces" for way in SENDERS.keys() - {"grpc"}},  # until its next route
-}
-
 
 def key_map(queues):
     return [(group, number) for group in GROUPS for number in range(queues)]
@@ -99,14 +91,14 @@ async def violations(cluster, folder, outage, queues):
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_a_key_has_one_queue(outage, tmp_path):
     wrong = run(lambda cluster: violations(cluster, tmp_path, OUTAGES[outage], queues=2))
-    assert wrong == BROKEN.get(outage, set())
+    assert not wrong
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_s", [2, ROUTE_REFRESH_S + 2])
 def test_all_senders_take_new_queues(after_s, tmp_path):
     wrong = run(lambda cluster: violations(cluster, tmp_path, Outage(seconds=after_s), queues=3))
-    assert wrong == BROKEN.get(("new queues", after_s), set())
+    assert not wrong
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ from tests.directory.senders import SENDERS
 from tests.directory.site import GROUPS, OUTAGES, A, run, succeeded
 from trimq.admin.new_topic import new_topic
 from trimq.errors import NoRoute
-from trimq.message.keys import KEYED_S
 
 SETTLE_S = 15
 """How long a replica group that has returned may take to catch up."""
@@ -56,19 +55,6 @@ CHANGES = {
     "delete": partial(by_admin, lambda admin, topic: admin.delete_topic(topic)),
 }
 
-DOWN = [name for name, outage in OUTAGES.items() if outage.down and not outage.restarts_name_servers]
-FORGOTTEN = "a group is down, and the name servers restart"
-BROKEN = {
-    **{("create", name): {"grpc"} for name in OUTAGES},  # its first send creates the topic in one group
-    **{("create", name): CREATIONS.keys() - {"topic_create"} for name in DOWN},
-    ("create", FORGOTTEN): {"create_topic", "send_without_a_key", "celery"},
-    **{("change", name): {"add_queues", "create_again"} for name in (*DOWN, FORGOTTEN)},
-    **{("use", name): {"celery"} for name in DOWN},  # it creates a topic without a route in the groups that run
-    **{("use", name): USES.keys() - {"ordered_task"} for name in DOWN if OUTAGES[name].seconds > KEYED_S},
-    ("use", FORGOTTEN): {"send_without_a_key", "celery"},
-    "race": USES.keys() - {"ordered_task", "celery"},
-}
-
 
 async def shares(mq, topic):
     """Return what each replica group has of a topic."""
@@ -106,7 +92,7 @@ def test_a_topic_is_created_in_every_replica_group_or_in_none(outage, tmp_path):
     wrong = {way for way in CREATIONS if not is_whole(after[way])}
     if OUTAGES[outage].down is None:
         wrong |= CREATIONS.keys() - done
-    assert wrong == BROKEN.get(("create", outage), set())
+    assert not wrong
 
 
 @pytest.mark.slow
@@ -117,7 +103,7 @@ def test_a_change_reaches_every_replica_group_or_none(outage, tmp_path):
     wrong = {way for way in CHANGES if not is_whole(after[way])}
     if OUTAGES[outage].down is None:
         wrong |= CHANGES.keys() - done
-    assert wrong == BROKEN.get(("change", outage), set())
+    assert not wrong
 
 
 @pytest.mark.slow
@@ -125,7 +111,7 @@ def test_a_change_reaches_every_replica_group_or_none(outage, tmp_path):
 def test_no_use_spreads_a_topic_that_one_replica_group_has(outage, tmp_path):
     group = OUTAGES[outage].group or A
     _, _, after = run(lambda cluster: outcomes(cluster, tmp_path, OUTAGES[outage], USES, exists_in=[group]))
-    assert {way for way in USES if list(after[way]) != [group]} == BROKEN.get(("use", outage), set())
+    assert not {way for way in USES if list(after[way]) != [group]}
 
 
 @pytest.mark.slow
@@ -148,4 +134,4 @@ def test_a_use_that_races_a_creation_leaves_one_kind(tmp_path):
                     wrong.add(way)
         return wrong
 
-    assert run(scenario) == BROKEN.get("race", set())
+    assert not run(scenario)

@@ -38,8 +38,13 @@ STORED = [
     (kinds.ADOPTED_KEY_RULE, 3, True, ProgressPut("key rule", 3, 1)),
     (kinds.DELAY_OFFSETS, 2, 40, ProgressPut("delay", 2, 40)),
     (kinds.EXPIRING_TOPICS, "jobs", True, ProgressPut("expiring", "jobs", 1)),
-    (kinds.KINDS_ELSEWHERE, "T", {"b": "x", "a": "y"}, ProgressPut("topic kind", "T", b"\x82\xa1a\xa1y\xa1b\xa1x")),
-    (kinds.KINDS_ELSEWHERE, "T", {}, ProgressPut("topic kind", "T", b"")),
+    (
+        kinds.KINDS_ELSEWHERE,
+        "T",
+        b"\x82\xa1a\xa1y\xa1b\xa1x",
+        ProgressPut("topic kind", "T", b"\x82\xa1a\xa1y\xa1b\xa1x"),
+    ),
+    (kinds.KINDS_ELSEWHERE, "T", b"", ProgressPut("topic kind", "T", b"")),
     (kinds.ITEMS_RELEASED, 3, 2, ProgressPut("items released", 3, 2)),
     (kinds.KEYS_ADOPTED, 3, True, ProgressPut("keys adopted", 3, 1)),
     (kinds.LITE_DELETED, 5, True, ProgressPut("lite deleted", 5, 1)),
@@ -141,7 +146,7 @@ UNOWNED = [
     kinds.DELAY_OFFSETS.put(3, 5),
     kinds.EXPIRING_RETRIES.put(True),
     kinds.HIGHEST_OLD_TOPIC.put(3),
-    kinds.KINDS_ELSEWHERE.put("jobs", {"b": "compacted"}),
+    kinds.KINDS_ELSEWHERE.put("jobs", b"\x81\xa1b\xa9compacted"),
     kinds.SAVEPOINT_ENDS.put("jobs", {QUEUE: 1}),
 ]
 EVERY_ROW = [*OF_THE_TOPIC, REDRIVEN, SUBSCRIBED, *OF_THE_GROUP, *UNOWNED]

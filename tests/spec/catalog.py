@@ -187,7 +187,11 @@ class History:
             async with self.cluster.connect(timeout=3) as mq:
                 with suppress(TrimqError):
                     await mq.admin.put_topic("jobs", read_queues=1, write_queues=1, broker=machine.group)
-        elif draw < 0.35:
+        elif draw < 0.3:
+            async with self.cluster.connect(timeout=3) as mq:
+                with suppress(TrimqError):
+                    self.note("home moved", (await mq.admin.move_home(machine.group), machine.group))
+        elif draw < 0.45:
             self.note("cut off", machine.group)
             self.cluster.cut_off(machine)
         else:
@@ -276,9 +280,9 @@ class History:
         self.partly_deleted.clear()
 
 
-def explore(seed: int, reached: Counter[str], steps: int = 30) -> str:
+def explore(seed: int, reached: Counter[str], steps: int = 30, kind: type = History) -> str:
     """Run one history. Return the difference with the steps that led to it, or ""."""
-    history, report = History(seed, steps, reached), []
+    history, report = kind(seed, steps, reached), []
 
     async def scenario(*arguments) -> None:
         try:
@@ -290,8 +294,8 @@ def explore(seed: int, reached: Counter[str], steps: int = 30) -> str:
     return "\n  ".join(report)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.spec.catalog", description=__doc__)
+def main(module: str = "tests.spec.catalog", description: str = __doc__, explore=explore) -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
     parser.add_argument("--seeds", type=int, default=200, help="number of histories")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()

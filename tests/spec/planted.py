@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 from zlib import crc32
 
-from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog_entries import Catalog
 from broker.consuming.cursor import Cursor
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata import retry_topics
@@ -81,7 +81,12 @@ def catalog_stays_local() -> Any:
 
         return listed
 
-    return replaced(Catalog, "entries", without_groups)
+    @contextmanager
+    def both() -> Any:
+        with replaced(Catalog, "entries", without_groups), patch.object(Catalog, "add_subscriptions"):
+            yield
+
+    return both()
 
 
 @planted(seed=2)

@@ -9,8 +9,11 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from broker.admin import catalog as requests
 from broker.admin import quotas
-from broker.cluster.catalog import entries, feed, reconciling, requests
+from broker.cluster import catalog_entries as entries
+from broker.cluster import old_deletions
+from broker.directory import copy, watching
 from broker.metadata.catalog_versions import digest_of
 from tests.spec.catalog import AGREE_S, explore, in_cluster, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
@@ -25,7 +28,10 @@ from trimq.cli.nouns import topic as topic_commands
 from trimq.errors import BadRequest, TrimqError
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
+from trimq.wire.body.account import AclInfo, PolicyEntry, PolicyInfo
 from trimq.wire.codes import RequestCode
+
+LOOK = PolicyEntry(resource="Cluster:*", actions=["Get"], decision="Allow")
 
 
 async def partly(change):
@@ -47,7 +53,7 @@ def test_random_histories(seed):
 
 
 def test_the_histories_notice_replica_groups_that_do_not_reconcile(monkeypatch):
-    monkeypatch.setattr(feed, "DELAY_S", 1e6)
+    monkeypatch.setattr(watching, "DELAY_S", 1e6)
     assert any(explore(seed, Counter()) for seed in range(5))
 
 
@@ -160,21 +166,32 @@ async def test_a_topic_has_one_kind(cluster, mq, a, b):
     assert not a.state.topics.get(b"chats")
 
 
-def test_doctor_names_brokers_that_cannot_log_in_to_each_other():
+def test_brokers_without_credentials_use_a_shared_admin_and_doctor_names_those_that_have_none():
     async def scenario(cluster, a, b):
+        async def findings():
+            await trio.sleep(AGREE_S)
+            return {finding.what: finding.seen for finding in await examine_with(mq.admin.session, SimClock())}
+
         async with cluster.connect() as mq:
             await mq.admin.create_account("root", admin=True)
-            await trio.sleep(AGREE_S)
-            findings = {finding.what: finding.seen for finding in await examine_with(mq.admin.session, SimClock())}
-        assert "is not set" in findings["broker-a does not catch up on changes from broker-b"]
+            assert not [what for what in await findings() if "catch up" in what]
+            for machine in a, b:
+                await mq.admin.create_account(f"of-{machine.group}", admin=True, broker=machine.group)
+                demotion = b'{"username": "root", "userType": "Normal"}'
+                body = AclInfo(
+                    subject="User:root", policies=[PolicyInfo(policyType="Custom", entries=[LOOK])]
+                ).to_json()
+                await mq.admin.session.request(machine.group, RequestCode.AUTH_CREATE_ACL, {}, body)
+                await mq.admin.session.request(machine.group, RequestCode.AUTH_UPDATE_USER, {}, demotion)
+            assert "no such admin" in (await findings())["broker-a does not catch up on changes from broker-b"]
 
     run_cluster(scenario, setup=Setup())
 
 
 def test_only_the_last_tombstones_of_groups_are_kept(monkeypatch):
-    monkeypatch.setattr(reconciling, "DELETIONS_MAX", 2)
-    monkeypatch.setattr(feed, "JOURNAL_SLACK", 2)
-    monkeypatch.setattr(feed, "PAGE_ITEMS", 1)
+    monkeypatch.setattr(old_deletions, "DELETIONS_MAX", 2)
+    monkeypatch.setattr(copy, "JOURNAL_MAX", 2)
+    monkeypatch.setattr(copy, "PAGE_ITEMS", 1)
 
     async def scenario(cluster, mq, a, b):
         await mq.admin.update_group("kept")
@@ -182,9 +199,9 @@ def test_only_the_last_tombstones_of_groups_are_kept(monkeypatch):
             await mq.admin.update_group(name)
             await mq.admin.delete_group(name)
             await trio.sleep(1)
-        await trio.sleep(reconciling.SWEEP_S + AGREE_S)
+        await trio.sleep(old_deletions.SWEEP_S + AGREE_S)
         for machine in (a, b):
-            assert {name for _, name in machine.state.rows.all(reconciling.VERSIONS)} == {"kept", "y", "z"}
+            assert {name for _, name in machine.state.rows.all(old_deletions.VERSIONS)} == {"kept", "y", "z"}
 
     in_cluster(scenario)()
 
@@ -260,7 +277,7 @@ async def test_pages_of_any_size_add_up_to_the_catalog(cluster, mq, a, b):
         return [entry.key for entry in await catalog_at(mq.admin.session, "10.0.0.1:10911")]
 
     whole = await keys()
-    assert Counter(kind for kind, _, _ in whole) == {"account": 1, "consumer group": 4, "subscription": 6, "topic": 1}
+    assert Counter(kind for kind, _, _ in whole) == {"account": 1, "consumer group": 4, "subscription": 6}
     for count in range(1, 8):
         with patch.object(requests, "PAGE_ENTRIES", count):
             assert await keys() == whole
@@ -439,10 +456,14 @@ def test_a_topic_has_one_kind_while_a_replica_group_is_drained():
         await mq.admin.put_topic("broker-b", read_queues=1, write_queues=1, perm=4, broker="broker-b")
         await trio.sleep(1)
         assert [outcome.broker for outcome in await topic_create(mq, "jobs")] == ["broker-a"]
-        # Brokers remember the kinds in a replica group that is down, even if a restarted name server does not.
-        remembered = patch("broker.admin.topics.kinds_elsewhere", return_value={"broker-c": "lite"})
-        with remembered, pytest.raises(TrimqError, match="is lite in replica group broker-c"):
-            await topic_create(mq, "chats")
+        c = await cluster.add()
+        await trio.sleep(1)
+        await mq.admin.create_topic("chats", lite=True, groups=[c.group])
+        await c.kill()
+        await cluster.sim.restart_name_server()
+        await trio.sleep(5)
+        with pytest.raises(TrimqError, match="is lite in replica group broker-c"):
+            await mq.admin.put_topic("chats", groups=["broker-a"])
         assert not a.state.topics.get(b"chats")
 
     in_cluster(scenario)()

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from broker.cluster.catalog import copying
-from broker.cluster.catalog.reconciling import Reconciler
-from broker.cluster.catalog.shared_groups import _drops_offsets
+from broker.cluster.shared_groups import _drops_offsets
+from broker.directory.adoption import Adoption
+from broker.directory.exchange import Exchange
 from broker.log import metadata_ops
 from broker.metadata.catalog_versions import Version
 from tests.auth.helpers.quotas import RIGHTS
@@ -47,7 +47,7 @@ async def test_a_consumer_does_not_pay_for_the_subscriptions_that_its_request_fe
     await trio.sleep(2)
     for group in "abcz":
         await subscribe(mq, group)
-    with patch.object(Reconciler, "_follow"), patch.object(copying, "is_users_topic", return_value=False):
+    with patch.object(Exchange, "_compare_page"):
         await b.boot()
         await trio.sleep(3)
         await send_to_b(mq)
@@ -123,7 +123,7 @@ def test_a_moved_queue_brings_a_deleted_group_only_if_it_was_used_since(is_used)
             await mq.admin.delete_group("billing")
             await b.kill()
             b.restore(files)
-            with patch.object(Reconciler, "_follow"):
+            with patch.object(Adoption, "adopt"):
                 await b.boot()
                 await trio.sleep(3)
                 if is_used:
@@ -153,7 +153,7 @@ def test_kept_offsets_move_with_their_queue(case):
             files = await backup_of(b)
             await mq.admin.delete_group("billing", offsets=False)
             owner = await cluster.add() if case == "new owner" else a
-            with patch.object(Reconciler, "_follow"):
+            with patch.object(Adoption, "adopt"):
                 if case == "missed":
                     await b.kill()
                     b.restore(files)
@@ -264,13 +264,13 @@ async def test_a_drain_waits_until_the_others_have_a_deletion_that_they_missed(c
     await a.kill()
     with pytest.raises(ChangeFailed):
         await mq.admin.delete_account("shop")
-    catch_up = Reconciler._catch_up
+    catch_up = Adoption.adopt
 
     async def slowly(*given):
         await trio.sleep(5)
         return await catch_up(*given)
 
-    with patch.object(Reconciler, "_catch_up", slowly):
+    with patch.object(Adoption, "adopt", slowly):
         await a.boot()
         await trio.sleep(1)
         assert not (await mq.admin.drain_replica_group("broker-b")).left

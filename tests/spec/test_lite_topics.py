@@ -366,7 +366,7 @@ async def test_doctor_reports_a_binding_to_which_a_replica_group_did_not_object_
     assert await splits() == {}
 
     parents = {"retried": "chat", "mixed": "chat", "twice": "chat", "apart": "local", "new": "chat"}
-    with patch("broker.consuming.lite.binding.TIMEOUT_S", 0):
+    with patch("broker.directory.bindings.BindingCheck._check"):
         for group, parent in parents.items():
             await admin(cluster, f"updateSubGroup -g {group} -b broker-a --attributes +lite.bind.topic={parent}")
     assert await splits() == {

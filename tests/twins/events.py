@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import trio
 
+from broker.metadata.directory import HEADER
 from tests.twins import sending
 from tests.twins.cluster import ELECTION_MS, SEGMENT_BYTES, Machine
 from tests.twins.journal import Occurrence
@@ -169,6 +170,8 @@ class Outage(BrokerEvent):
     group: int | None = one_of(0, 1, 2, None)
     how: str = one_of("kill", "kill", "stop", "power", "freeze", "partition", *DISK_FAULTS)
     seconds: float = one_of(1, 2, 2, 20, 40, 100, 100)
+    moves_home: bool = one_of(False, False, True)
+    """Whether the operator then makes a running replica group the directory's home, before the other returns."""
 
     def fits(self, program: Program) -> bool:
         return self.group is None or self.group < program.layout.groups
@@ -192,6 +195,8 @@ class Outage(BrokerEvent):
                 elif self.how != "partition":
                     nursery.start_soon(partial(machine.kill, power=self.how == "power"))
         await trio.sleep(self.seconds)
+        if self.moves_home and (running := [group for group in cluster.machines if group not in occurrence.groups]):
+            await _move_home(stage, running[0])
         if self.how in DISK_FAULTS:
             for machine in machines:
                 await machine.kill(power=True)
@@ -209,6 +214,26 @@ class Outage(BrokerEvent):
             if stage.sim.leader(group) is None:
                 statuses = [each.replicas()[0].replicator.status() for each in stage.cluster.machines[group]]
                 await _promote(stage, group, max(statuses, key=lambda status: status.last).node_id)
+
+
+@event(weight=4)
+class MoveHome(Event):
+    """It is no failure, so it excuses nothing."""
+
+    group: int = one_of(0, 1, 2)
+
+    lock = "brokers"
+
+    def fits(self, program: Program) -> bool:
+        return self.group < program.layout.groups > 1 and program.layout.level >= 7
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        await _move_home(stage, stage.cluster.group(self.group))
+
+
+async def _move_home(stage: Stage, group: str) -> None:
+    if stage.cluster.leader(group).replicas()[0].state.rows.single(HEADER) is not None:
+        await stage.operator.command("the home's move", partial(stage.operator.mq.admin.move_home, group))
 
 
 @event(weight=5)

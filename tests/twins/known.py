@@ -12,8 +12,8 @@ from itertools import pairwise
 
 from broker.consuming.recovered_ends import RETURN_S
 from tests.twins import actions, events
-from tests.twins.case import FAILURES, KEYS, KEYS_MOVE_AFTER_S, ROUTES_SETTLE_S, WORK, Case
-from tests.twins.excuses import PUSH_COMMIT_S, moves_of_the_key, waited_too_long_s
+from tests.twins.case import WORK, Case
+from tests.twins.excuses import PUSH_COMMIT_S, waited_too_long_s
 from tests.twins.trouble import CALM_WAIT_MAX_S
 
 LONG_POLL_S = 15.0
@@ -44,113 +44,9 @@ def known_as(case: Case) -> str | None:
 # One directory
 
 
-@known("directory", ("topic",))
-def new_topic_misses_a_replica_group(case: Case) -> bool:
-    if not (case.difference.calm and case.difference.disturbed):
-        return False
-    calm, disturbed = case.values()
-    are_alike = all(group in calm and share.attributes == calm[group].attributes for group, share in disturbed.items())
-    creation = case.journal.creations.get(case.subject)
-    obstacles = case.happened(events.BrokerEvent, events.RestartNameServers)
-    was_hindered = creation and any(each.overlaps(creation.start - 1, creation.end) for each in obstacles)
-    return are_alike and len(disturbed) < len(calm) and bool(was_hindered or case.happened(events.DeleteTopic))
-
-
-@known("directory", ("failed send", "topic", *KEYS))
-def senders_create_a_deleted_topic_piecemeal(case: Case) -> object:
-    if case.field == "topic":  # so that new queues reach only a part of it
-        shares = case.difference.disturbed.value.values() if case.difference.disturbed else ()
-        is_uneven = len({share.write_queues for share in shares}) > 1
-        return is_uneven and case.happened(events.DeleteTopic) and case.happened(events.AddQueues)
-    if case.field == "failed send":
-        return "cannot be created here automatically" in case.detail and case.preceded_by(events.DeleteTopic)
-    return case.has_changed_queue and any(
-        each.start < case.next_job.stored for each in case.happened(events.DeleteTopic)
-    )
-
-
-@known("directory", KEYS)
-def producer_keeps_the_queues_that_it_has_guessed(case: Case) -> bool:
-    """Its first send met a new topic, while a replica group was away."""
-    jobs = sorted(case.journal.jobs_of(case.job.topic), key=lambda job: job.called)
-    firsts = [next(job for job in jobs if job.sender == each.sender) for each in (case.job, case.next_job)]
-    obstacles = case.happened(events.BrokerEvent, events.RestartNameServers)
-    was_hindered = any(each.overlaps(first.created, first.stored) for each in obstacles for first in firsts)
-    return case.has_changed_queue and case.job.topic in case.journal.creations and was_hindered
-
-
-@known("directory", ("failed start", "failed send", "stalled", "topic"))
-def send_creates_a_tasks_deleted_topic_as_a_plain_one(case: Case) -> object:
-    if case.field == "topic":
-        shares = case.difference.disturbed.value.values() if case.difference.disturbed else ()
-        is_a_tasks = any(job.service.is_task for job in case.journal.jobs_of(case.subject))
-        return is_a_tasks and any(not share.attributes for share in shares) and case.happened(events.DeleteTopic)
-    entries = case.journal.entries.values() if case.field == "stalled" else [case.difference.entry]
-    return any("exists with no priorities" in each.detail for each in entries) and case.happened(events.DeleteTopic)
-
-
-@known("directory", ("failed send",))
-def first_send_of_a_task_needs_every_replica_group(case: Case) -> object:
-    is_not_from_a_send = case.difference.entry.value in ("Disconnected", "ConnectFailed")
-    return case.job.service.is_task and is_not_from_a_send and case.outages()
-
-
 @known("directory", ("failed call",))
 def command_fails_in_a_short_outage(case: Case) -> object:
     return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
-
-
-@known("directory", ("failed call", "failed start"))
-def change_that_loses_its_leader_is_not_repeated(case: Case) -> object:
-    return "the outcome is unknown: try again" in case.detail and case.met(events.BrokerEvent)
-
-
-@known("directory", ("schedule",))
-def worker_that_starts_in_an_outage_changes_no_schedule(case: Case) -> bool:
-    deployed = max(each.end for each in case.journal.actions if isinstance(each.step, actions.Deploy))
-    return bool(case.difference.disturbed) and any(each.overlaps(deployed - 1, deployed) for each in case.outages())
-
-
-@known("directory", FAILURES)
-def restarted_name_server_is_believed(case: Case) -> object:
-    """It knows of no replica group until that registers, and a producer keeps such an answer for a while."""
-    if "since the name server started" in case.detail:
-        leaderless = case.outages(within_s=30) or case.met(events.AddReplicaGroup)
-        return leaderless and case.preceded_by(events.RestartNameServers)
-    return case.difference.entry.value == "NoRoute" and case.met(events.RestartNameServers, within_s=1)
-
-
-@known("directory", ("topic",))
-def send_creates_a_second_copy_after_a_name_servers_restart(case: Case) -> bool:
-    """The name server has forgotten the replica group that has the topic, and is down."""
-    if not (case.difference.calm and case.difference.disturbed):
-        return False
-    calm, disturbed = case.values()
-    restarts = case.happened(events.RestartNameServers)
-    outages = [each for each in case.happened(events.Outage) if calm.keys() <= set(each.groups)]
-    was_forgotten = any(each.overlaps(restart.start, restart.end) for each in outages for restart in restarts)
-    return was_forgotten and calm.keys() < disturbed.keys() and all(disturbed[name] == calm[name] for name in calm)
-
-
-@known("directory", KEYS)
-def restarted_name_server_moves_the_keys_of_other_groups(case: Case) -> object:
-    """It does not know the queues of the replica group that is down, so they leave the key map after a minute."""
-    restarts = case.happened(events.RestartNameServers)
-    outages = case.long_outages(KEYS_MOVE_AFTER_S, within_s=ROUTES_SETTLE_S)
-    was_forgotten = any(each.overlaps(restart.start, restart.end) for each in outages for restart in restarts)
-    return case.has_changed_queue and not case.job.service.is_task and was_forgotten
-
-
-@known("directory", ("overtaken",))
-def new_queues_reorder_an_ordered_task(case: Case) -> object:
-    """A running sender keeps the old queues until its next route."""
-    return case.has_changed_queue and case.job.service.is_task and case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
-
-
-@known("directory", KEYS)
-def key_goes_back_and_forth_after_new_queues(case: Case) -> object:
-    changes = case.met(events.AddQueues, within_s=ROUTES_SETTLE_S)
-    return case.has_changed_queue and any(moves_of_the_key(case, each) > 1 for each in changes)
 
 
 # One position

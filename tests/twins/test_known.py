@@ -125,3 +125,10 @@ def test_it_still_happens(known):
     verdict = judge(EXAMPLES[known.name])
     assert str(known) in verdict.known
     assert not verdict.new
+
+
+@pytest.mark.parametrize("name", sorted(EXAMPLES.keys() - {known.name for known in KNOWN}))
+def test_it_no_longer_happens(name):
+    verdict = judge(EXAMPLES[name])
+    assert not verdict.new
+    assert not verdict.known

@@ -26,6 +26,7 @@ from trimq.admin.catalog import (
     topic_tables,
 )
 from trimq.admin.consumer_checks import of_consumer_groups, of_consumers, of_dead_letters, of_member, of_transactions
+from trimq.admin.directory_checks import of_directory
 from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.group_checks import of_group
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
@@ -121,6 +122,9 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         for cluster in sorted({group.cluster for group in trimq_groups}):
             members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
             found += await _checked("rights", _of_grants(session, members))
+            found += await _checked(
+                "the directory", of_directory(session, [it for it in trimq_groups if it.name in members])
+            )
             if len(members) > 1:
                 found += await _checked("the catalog", _of_catalogs(session, clock, cluster, members))
         if len(leaders) == len(groups) and not info.missing:

@@ -27,7 +27,7 @@ from trimq.admin.session import (
 from trimq.client.routes import LEADER_ID
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.plural import plural
-from trimq.wire.body.group import GroupStatus, ReplicaStatus
+from trimq.wire.body.group import DirectoryStatus, GroupStatus, ReplicaStatus
 from trimq.wire.body.route import BrokerData, KVTable
 from trimq.wire.body.stats import EpochEntryCache, HARuntimeInfo
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -129,6 +129,8 @@ class GroupReport:
     """The nodes that share a log, beginning with the one that this report is about. Normally there is one such list."""
     strays: Sequence[str] = ()
     """The addresses of other brokers that run under its name. No other field includes them."""
+    directory: DirectoryStatus | None = None
+    """Its copy of the directory. A cluster of one replica group has none."""
 
     @property
     def voters(self) -> list[str]:
@@ -406,6 +408,11 @@ class BrokerAdmin(AdminBase):
         ext = TransferLeaderHeader(group=broker, node=node).to_ext()
         await query_group(self.session, await find_group(self.session, broker), RequestCode.TRANSFER_GROUP_LEADER, ext)
 
+    async def move_home(self, broker: str) -> str:
+        """Make a replica group the home of the directory, and return the former one, which need not be running."""
+        ((name, address),) = (await leaders(self.session, None, broker)).items()
+        return (await self.session.request(self.session.target(name, address), RequestCode.BECOME_HOME)).ext["former"]
+
     async def add_replica(self, broker: str, address: str, *, rank: int = -1, wait: float = 30.0) -> Membership:
         """Add the replica that is waiting to join at a client address, as a learner.
 
@@ -569,6 +576,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         waiting,
         list(histories.values()),
         strays,
+        newest.directory,
     )
 
 

@@ -358,6 +358,9 @@ class Session:
         info = ClusterInfo.from_json((await self.request_namesrv(RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
         if not info.is_complete and await self._has_better_than(info):
             return await self.cluster(name, topic=topic)
+        if info.isStarting:
+            await anyio.sleep(POLL_S)
+            return await self.cluster(name, topic=topic)
         if name is not None and name not in info.clusterAddrTable:
             known = ", ".join(sorted(info.clusterAddrTable)) or "none"
             raise NoRoute(f"cluster {name} does not exist", advice=f"available: {known}")
@@ -429,20 +432,32 @@ class Session:
         return await read_available(leaders, lambda name: read(self.target(name, leaders[name])))
 
     async def apply(
-        self, change: Callable[[str], Awaitable[Changes | str | None]], targets: Mapping[str, str]
+        self,
+        change: Callable[[str], Awaitable[Changes | str | None]],
+        targets: Mapping[str, str],
+        *,
+        prepare: Callable[[str], Awaitable[None]] | None = None,
     ) -> list[Outcome]:
-        """Call `change` for every server, even if some fail. Raises `ChangeFailed` if any does."""
+        """Call `change` for every server, even if some fail. Raises `ChangeFailed` if any does.
 
-        async def one(name: str) -> Outcome:
+        `prepare` is called for all before any is changed. A server for which it fails gets no call of `change`.
+        """
+        failed: dict[str, Outcome] = {}
+
+        async def one(call: Callable[[str], Awaitable[Changes | str | None]], name: str) -> Outcome:
+            if name in failed:
+                return failed[name]
             try:
-                result = await change(self.target(name, targets[name]))
+                result = await call(self.target(name, targets[name]))
             except TrimqError as error:
                 return Outcome(name, targets[name], error=error)
             if isinstance(result, str):
                 return Outcome(name, targets[name], remark=result)
             return Outcome(name, targets[name], result or {})
 
-        outcomes = await in_parallel(targets, one)
+        if prepare is not None:
+            failed = {each.broker: each for each in await in_parallel(targets, partial(one, prepare)) if each.error}
+        outcomes = await in_parallel(targets, partial(one, change))
         if any(each.error is not None for each in outcomes):
             raise ChangeFailed(outcomes)
         return outcomes

@@ -20,7 +20,7 @@ from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.errors import BadRequest, NoRoute, TrimqError
-from trimq.message.keys import STRICT_FLAG
+from trimq.message.keys import COMPACTED_FLAG, STRICT_FLAG
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic, reply_topic
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
@@ -220,7 +220,7 @@ class TopicAdmin(AdminBase):
         lite: bool = False,
         until_done: bool = False,
     ) -> Topic:
-        """Create or update a topic with `queues` queues in each running, undrained replica group, or in `groups`.
+        """Create or update a topic with `queues` queues in each undrained replica group, or in `groups`.
 
             await mq.admin.create_topic("bills", queues=4)
 
@@ -230,11 +230,17 @@ class TopicAdmin(AdminBase):
         - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
         - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
-        Returns once all of those have the topic. The name server lists it shortly afterwards. Raises the error of
-        the first replica group that rejects it. The call is safe to retry.
+        Returns once the running replica groups have the topic. One that is down gets it when it returns. Raises the
+        error of the first replica group that rejects it. The call is safe to retry.
         """
         check_topic(name)
         _checked_queues(queues)
+        attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted, until_done=until_done)
+        return await self._create_topic(name, queues, groups, attributes)
+
+    async def _create_topic(
+        self, name: str, queues: int, groups: Sequence[str] | None, attributes: Mapping[str, str | None]
+    ) -> Topic:
         known = set(await self._running_groups())
         chosen = sorted(known if groups is None else groups)
         unknown = [group for group in chosen if group not in known]
@@ -246,6 +252,7 @@ class TopicAdmin(AdminBase):
         if groups is None and len(chosen) > 1:
             chosen = await not_drained(self._routed, chosen) or chosen
         known_route = await self._instance.namesrv.route(name)
+        is_everywhere = groups is None and not (known_route and known_route.sys_flag & (STRICT_FLAG | COMPACTED_FLAG))
         if groups is None and known_route is not None and known_route.sys_flag & STRICT_FLAG:
             chosen = [group for group in chosen if known_route.group(group)] or chosen  # more would move its keys
         if kept := await self._groups_with_keys(known_route):
@@ -256,13 +263,13 @@ class TopicAdmin(AdminBase):
                 )
             chosen = sorted(kept.intersection(groups or known))
         await self._check_keys_may_move(name, dict.fromkeys(chosen, queues))
-        attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted, until_done=until_done)
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,
             write_queue_nums=queues,
             perm=READ_WRITE,
             attributes=as_edits(attributes),
+            groups="*" if is_everywhere else ",".join(chosen),
         )
         route = await self._routed.route(name) if len(known) > 1 else None
         holders = [] if route is None else [found.brokerName for found in route.queueDatas]
@@ -463,7 +470,7 @@ class TopicAdmin(AdminBase):
         )
 
         async def put(target: str) -> None:
-            ext = {**header.to_ext(), **catalog.scope(broker)}
+            ext = {**replace(header, groups="" if broker else ",".join(targets)).to_ext(), **catalog.scope(broker)}
             await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
 
         targets = {} if groups else await leaders(self.session, cluster, broker)
@@ -540,8 +547,15 @@ class TopicAdmin(AdminBase):
         parts = (edit.partition("=") for edit in edits)
         wanted = {key[1:]: value if key[:1] == "+" else unset[key[1:]] for key, _, value in parts}
 
+        given = {"read": queues, "write": write_queues or queues, "perm": perm, "attributes": attributes}
+        only = ",".join(field for field, value in given.items() if value is not None)
+        configs: dict[str, TopicConfig | None] = {}
+
+        async def read(target: str) -> None:
+            configs[target] = (await topic_table(self.session, target)).topicConfigTable.get(name)
+
         async def update(target: str) -> Changes:
-            config = (await topic_table(self.session, target)).topicConfigTable.get(name)
+            config = configs[target]
             if config is None:
                 await queue_offsets(self.session, name, target)  # raises if the topic exists but is hidden
                 raise NoRoute(f"topic {name} does not exist on {target}", advice="")
@@ -552,9 +566,9 @@ class TopicAdmin(AdminBase):
                 changes["write queues"] = config.writeQueueNums, _checked_queues(write_queues)
             if perm is not None:
                 changes["permission"] = permission_text(config.perm), permission_text(perm)
-            await put_config(
-                self.session, target, config, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes
-            )
+            header = _header_like(config, queues, write_queues, perm, attributes)
+            header = header if broker else replace(header, groups=",".join(targets), only=only)
+            await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
             return changes | {key: (config.attributes.get(key, unset[key]), value) for key, value in wanted.items()}
 
         targets = await leaders(self.session, cluster, broker, topic=name)
@@ -564,7 +578,7 @@ class TopicAdmin(AdminBase):
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
         if (writable := write_queues or queues) and not force:
             await self._check_keys_may_move(name, dict.fromkeys(targets, writable))
-        return await self.session.apply(update, targets)
+        return await self.session.apply(update, targets, prepare=read)
 
     async def set_retention(
         self,
@@ -782,10 +796,16 @@ async def put_config(
 
     `attributes` is a list of edits. `force` allows queues that cannot be read.
     """
+    header = replace(_header_like(config, queues, write_queues, perm, attributes), force=force or None)
+    await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+
+
+def _header_like(
+    config: TopicConfig, queues: int | None, write_queues: int | None, perm: int | None, attributes: str
+) -> CreateTopicHeader:
     read, write = queues or config.readQueueNums, write_queues or queues or config.writeQueueNums
     header = CreateTopicHeader.like(config, read, write, config.perm if perm is None else perm)
-    header = replace(header, attributes=attributes, force=force or None)
-    await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+    return replace(header, attributes=attributes)
 
 
 async def delete_at(session: Session, topic: str, address: str, *, unless_pending: bool = False) -> None:

@@ -73,7 +73,7 @@ class Admin:
         until_done: bool = False,
         timeout: float | None = None,
     ) -> Topic:
-        """Create or update a topic with `queues` queues in each running, undrained replica group, or in `groups`.
+        """Create or update a topic with `queues` queues in each undrained replica group, or in `groups`.
 
             mq.admin.create_topic("bills", queues=4)
 
@@ -83,8 +83,8 @@ class Admin:
         - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
         - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
-        Returns once all of those have the topic. The name server lists it shortly afterwards. Raises the error of
-        the first replica group that rejects it. The call is safe to retry.
+        Returns once the running replica groups have the topic. One that is down gets it when it returns. Raises the
+        error of the first replica group that rejects it. The call is safe to retry.
         """
         return self._portal.call(
             partial(
@@ -938,6 +938,10 @@ class Admin:
     def transfer_leader(self, broker: str, node: str = "", *, timeout: float | None = None) -> None:
         """Transfer a replica group's leadership to a node, by default to the most suitable one."""
         self._portal.call(partial(self._inner.transfer_leader, broker, node), timeout)
+
+    def move_home(self, broker: str, *, timeout: float | None = None) -> str:
+        """Make a replica group the home of the directory, and return the former one, which need not be running."""
+        return self._portal.call(partial(self._inner.move_home, broker), timeout)
 
     def add_replica(
         self, broker: str, address: str, *, rank: int = -1, wait: float = 30.0, timeout: float | None = None

@@ -46,7 +46,7 @@ from trimq.wire.body.group import Hello
 from trimq.wire.body.heartbeat import ConsumerData, HeartbeatData, ProducerData
 from trimq.wire.codes import STORED_CODES, VERSION_5, RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.client import LeaderHint, NotifyIdsChangedHeader, UnregisterClientHeader
+from trimq.wire.headers.client import LeaderHint, NotifyIdsChangedHeader, RoutesChangedHeader, UnregisterClientHeader
 from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.reasons import Reason, broker_error, reason_of
 from trimq.wire.signature import Credentials
@@ -302,7 +302,9 @@ class Instance:
                         last = Disconnected(f"{addr} did not respond within {ATTEMPT_S:g} s")
                         continue
                     news = self.note_leader(view, response)
-                    unknown = response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" in response.ext
+                    unknown = response.code == ResponseCode.SYSTEM_ERROR and (
+                        "leaderTerm" in response.ext or reason_of(response) == Reason.OUTCOME_UNKNOWN
+                    )
                     if response.code not in RETRIABLE_CODES and not unknown:
                         if repeated is not None and unconfirmed > 1:
                             repeated()
@@ -545,6 +547,10 @@ class Instance:
                     consumer._ids_changed()
                     if notice.refetch:
                         consumer._refetch(notice.refetch)
+            return None
+        if command.code == RequestCode.NOTIFY_ROUTES_CHANGED:
+            for topic in RoutesChangedHeader.from_ext(command.ext).among(self.routes.wanted):
+                self.routes.moved(topic)
             return None
         served = self._served.get(command.code)
         if served is not None:

@@ -6,7 +6,7 @@ topic's placement, which the brokers confirm or correct (`broker.cluster.idempot
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
@@ -36,7 +36,7 @@ __all__ = ["OnceSender", "check_key", "idempotency_key_of"]
 log = library_log(__name__)
 
 RETURN_WAIT_S = 0.2
-"""How long a stored message's receipt may wait for the route of a replica group that has returned."""
+"""How long a send may wait for a route that a broker has shown to be stale."""
 
 _DIFFERS = {SAME: False, DIFFERENT: True}
 _STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.READ_ONLY)
@@ -74,19 +74,26 @@ class OnceSender:
         self._turns: WeakValueDictionary[tuple[str, str], anyio.Lock] = WeakValueDictionary()
 
     async def send(
-        self, outgoing: Sequence[Outgoing], queue: Queue | None, *, is_batch: bool, again: bool
+        self,
+        outgoing: Sequence[Outgoing],
+        queue: Queue | None,
+        *,
+        is_batch: bool,
+        again: bool,
+        sequence: Mapping[str, str],
     ) -> list[Receipt]:
         """Store messages together unless their key is known, and return the receipts of the first send.
 
-        A batch goes to one queue. With `again`, first look for the id, since the key may be forgotten.
+        A batch goes to one queue. With `again`, first look for the id, since the key may be forgotten, and
+        for the header fields `sequence`, since the message may be too.
         Raises the errors of `Producer.send`.
         """
         head = outgoing[0].message
         check_key(head.idempotency_key)
-        response = await self._look_up(outgoing[0]) if again else None
+        response = await self._look_up(outgoing[0], sequence) if again else None
         deadline = deadline_for(self._instance.default_timeout)
         async with self._in_order(head):
-            response = response or await self._request(outgoing, queue, deadline, is_batch=is_batch)
+            response = response or await self._request(outgoing, queue, deadline, sequence, is_batch=is_batch)
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
         rows, differs = StoredOnce.from_json(response.body).rows, _DIFFERS.get(response.ext.get(BODIES, ""))
@@ -122,7 +129,7 @@ class OnceSender:
         async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
             yield
 
-    async def _look_up(self, outgoing: Outgoing) -> Command | None:
+    async def _look_up(self, outgoing: Outgoing, sequence: Mapping[str, str]) -> Command | None:
         """Return the response of the replica group that has a message. Its key may since select another."""
         message = outgoing.message
         await self._instance.namesrv.require_all(message.topic)
@@ -131,7 +138,7 @@ class OnceSender:
         for group in route.groups if route is not None else ():
             body = atomic_body([(Queue(message.topic, group.name, 0), structs.replace(outgoing, body=b""))])
             deadline = deadline_for(self._instance.default_timeout)
-            response = await self._call(group.name, header, body, message, deadline)
+            response = await self._call(group.name, {**header.to_ext(), **sequence}, body, message, deadline)
             if response.code not in STORED_CODES:
                 raise _error_of(response, group.name, message)
             if "dup" in response.ext:
@@ -139,7 +146,13 @@ class OnceSender:
         return None
 
     async def _request(
-        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool
+        self,
+        outgoing: Sequence[Outgoing],
+        queue: Queue | None,
+        deadline: float,
+        sequence: Mapping[str, str],
+        *,
+        is_batch: bool,
     ) -> Command:
         head, backoff = outgoing[0].message, Backoff(self._instance.rng)
         is_compressed = any(each.sys_flag & COMPRESSED for each in outgoing)
@@ -163,7 +176,7 @@ class OnceSender:
             )
             body = atomic_body(zip([first, *queues], outgoing, strict=True))
             try:
-                response = await self._call(group, header, body, head, deadline)
+                response = await self._call(group, {**header.to_ext(), **sequence}, body, head, deadline)
             except BaseException:  # including the caller's timeout
                 if all(name != group for name, _ in suggested.queues()):
                     self._corrected.pop(head.topic, None)  # the group may have been deleted, which only others know
@@ -173,6 +186,8 @@ class OnceSender:
                 return response
             if response.code == ResponseCode.NOT_LEADER_FOR_QUEUE and response.body:
                 self._corrected[head.topic] = suggested, Placement.from_json(response.body)
+                with anyio.move_on_after(RETURN_WAIT_S), suppress(TrimqError):  # plain sends must follow it too
+                    await self._instance.routes.refresh(head.topic)
             elif response.code == ResponseCode.NOT_LEADER_FOR_QUEUE or reason_of(response) in _STALE_ROUTE:
                 if reason_of(response) == Reason.NO_SUCH_QUEUE:
                     await renew_stale_routes(self._instance, queues)
@@ -221,8 +236,8 @@ class OnceSender:
             )
         return pick_by_key(owned, message.topic)
 
-    async def _call(self, group: str, header: OnceHeader, body: bytes, head: Message, deadline: float) -> Command:
-        command = Command(code=RequestCode.SEND_ONCE, ext=header.to_ext(), body=body)
+    async def _call(self, group: str, ext: dict[str, str], body: bytes, head: Message, deadline: float) -> Command:
+        command = Command(code=RequestCode.SEND_ONCE, ext=ext, body=body)
         try:
             return await self._instance.call(group, command, deadline=deadline)
         except BadRequest:

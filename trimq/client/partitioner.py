@@ -224,7 +224,7 @@ class Partitioners:
         finally:
             self._creating.pop(guess.topic).set()
         route = self._instance.routes.known(guess.topic)
-        if route is not None and (route.owners or all(route.group(each.name) for each in guess.groups)):
+        if route is not None and (route.is_settled or all(route.group(each.name) for each in guess.groups)):
             return route, True
         return guess, False
 
@@ -324,7 +324,7 @@ class Partitioners:
             return
         if not queues or partitioner.is_for(route):
             return
-        provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
+        provisional = anyio.current_time() < partitioner.provisional_until and not route.is_settled
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:
             return  # the topic is still being created, one replica group at a time
         self.known[topic] = Partitioner(route, start=partitioner.index)

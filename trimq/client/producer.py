@@ -16,7 +16,7 @@ The first messages for a topic that does not exist yet go to all replica groups,
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -247,14 +247,20 @@ class Producer:
         return receipt
 
     async def _send_once(
-        self, messages: Sequence[Message], queue: Queue | None, *, is_batch: bool = False, again: bool = False
+        self,
+        messages: Sequence[Message],
+        queue: Queue | None,
+        *,
+        is_batch: bool = False,
+        again: bool = False,
+        sequence: Mapping[str, str] | None = None,
     ) -> list[Receipt]:
         self._in_flight.check_open()
         self._instance.loop.require_current()
         outgoing = [prepare(message, self._compress_over, self._compression, once=True) for message in messages]
         began = anyio.current_time()
         try:
-            receipts = await self._once.send(outgoing, queue, is_batch=is_batch, again=again)
+            receipts = await self._once.send(outgoing, queue, is_batch=is_batch, again=again, sequence=sequence or {})
         except TrimqError as error:
             self._in_flight.count_outcome(error, len(messages))
             raise

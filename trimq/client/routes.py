@@ -137,6 +137,11 @@ class Route:
         return self.keys.unknown
 
     @property
+    def is_settled(self) -> bool:
+        """Whether its keys will not move because further replica groups create the topic."""
+        return bool(self.owners) or self.keys.is_recorded
+
+    @property
     def sys_flag(self) -> int:
         """The union of the replica groups' system flags."""
         return reduce(or_, (group.sys_flag for group in self.groups), 0)
@@ -576,6 +581,11 @@ class Routes:
     def groups(self) -> tuple[GroupView, ...]:
         """All replica groups seen so far."""
         return tuple(self._groups.values())
+
+    @property
+    def wanted(self) -> Iterable[str]:
+        """The topics whose routes are kept fresh."""
+        return self._wanted.keys()
 
     def known(self, topic: str) -> Route | None:
         """Return the cached route, or None, without querying a name server."""

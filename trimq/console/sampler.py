@@ -221,6 +221,8 @@ class Sampler:
             "trimq": is_trimq,
             "hidden": is_trimq and not reported and any(each.alive for each in replicas),
             "strategy": newest.strategy if newest is not None else "",
+            "home": newest.directory.home if newest is not None and newest.directory else "",
+            "revision": newest.directory.revision if newest is not None and newest.directory else 0,
             "term": newest.term if newest is not None else 0,
             "leader": leader.timeline.node if leader is not None else None,
             "replicas": sorted(

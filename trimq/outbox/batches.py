@@ -18,6 +18,7 @@ from trimq.outbox.database import Connection, run
 from trimq.outbox.tables import decode_message
 
 __all__ = [
+    "BATCH_ROWS",
     "Batch",
     "Row",
     "assign",
@@ -26,6 +27,7 @@ __all__ = [
     "open_rows",
     "recover",
     "refused",
+    "sequence_of",
     "settle",
     "stream_of",
     "unsettled",
@@ -180,13 +182,26 @@ def settle(db: Connection, batch: Batch) -> None:
         run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
 
 
-def begin_keyed(db: Connection, rows: Sequence[Row]) -> bool:
-    """Record that these rows may have been sent. Return False instead where `assign` returns None."""
+def begin_keyed(db: Connection, rows: Sequence[Row], new_id: str) -> str | None:
+    """Record that these rows may have been sent, and return the id for `sequence_of`. None is as for `assign`."""
     if not _are_next(db, rows):
-        return False
+        return None
     marks = ",".join("?" * len(rows))
     run(db, f"UPDATE trimq_outbox SET alone = 1 WHERE number IN ({marks})", *(row.number for row in rows))  # noqa: S608
-    return True
+    if "keyed" not in _state(db):
+        _set_state(db, "keyed", new_id)
+    return _state(db)["keyed"]
+
+
+def sequence_of(outbox_id: str, row: Row) -> dict[str, str]:
+    """Return the sequence of a row with an idempotency key, which a broker remembers until the next of its producer.
+
+    Such rows are sent concurrently, so the outbox acts as `BATCH_ROWS` producers. The row's number is the epoch, which
+    replaces the previous row. The sequence is a hash of its id, because a restored database uses numbers again.
+    """
+    pid = hashlib.blake2b(f"{outbox_id} {row.number % BATCH_ROWS}".encode(), digest_size=8).hexdigest()
+    first = str(_gap([row]))
+    return {"pid": pid, "pe": str(row.number // BATCH_ROWS % 2**31), "ps": first, "pf": first}
 
 
 def end_rows(db: Connection, ended: Sequence[tuple[Row, str | None]]) -> None:

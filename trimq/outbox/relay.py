@@ -290,7 +290,8 @@ class Relay:
     async def _send_keyed(self, route: Route, rows: Sequence[Row]) -> bool:
         """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
 
-        A key is forgotten after its window, so a row that may have been sent before is first looked up by its id.
+        A key is forgotten after its window, so a row that may have been sent before is first looked up by its id,
+        and by its sequence, which outlasts the message.
         Return False if another relay got there first.
         """
         head, *others = rows
@@ -300,13 +301,18 @@ class Relay:
             message = row.message
             if first_with_key[message.idempotency_key] is not row:
                 return False  # it could overtake the row that it repeats
+            if row.number - head.number >= batches.BATCH_ROWS:
+                return False  # it could replace the sequence of another
             is_ordered = queue_key(message, route.sys_flag) is not None
             return message.idempotency_key is not None and message.topic == head.message.topic and not is_ordered
 
         async def send(row: Row) -> None:
             try:
                 if (receipt := self._repeats.get(row.message.id)) is None:
-                    (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
+                    sequence = batches.sequence_of(outbox_id or "", row)
+                    (receipt,) = await self._producer._send_once(
+                        [row.message], None, again=row.alone, sequence=sequence
+                    )
                     if self._instance.is_unconfirmed(receipt.status, receipt.queue):
                         raise unacknowledged(receipt.status, receipt.id)
             except TrimqError as error:
@@ -323,7 +329,7 @@ class Relay:
                 self.duplicates += receipt.duplicate
 
         chosen = [head, *takewhile(may_follow, others)]
-        if not await self._write(batches.begin_keyed, chosen):
+        if (outbox_id := await self._write(batches.begin_keyed, chosen, self._new_pid())) is None:
             return False
         started = anyio.current_time()
         ended, failures = list[tuple[Row, str | None]](), list[TrimqError]()

@@ -72,6 +72,7 @@ BODY_LIMITS: Final[Mapping[int, BodyLimit]] = {
     Code.AUTH_UPDATE_USER: _SETTINGS,
     Code.AUTH_CREATE_ACL: _LIST,
     Code.AUTH_UPDATE_ACL: _LIST,
+    Code.POLL_DIRECTORY: BodyLimit(64 * KIB),
     Code.GET_CATALOG: _SETTINGS,
     Code.MERGE_CATALOG: BodyLimit(8 * MIB, 500_000),
     Code.RESTORE_CUT: BodyLimit(8 * MIB, 500_000),

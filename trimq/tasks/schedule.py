@@ -1,7 +1,8 @@
 """Sets or cancels a task's cron schedule when a worker starts, so that the worker which starts last decides.
 
-Nothing orders a worker's start with what it does later. So a worker that could not decide then changes no schedule
-afterwards, and says so: it might undo a newer worker's. It only creates one that is missing.
+A worker first *claims* the schedule in the topic's replica groups, which remember the last start. One that an outage
+has delayed thus learns whether a newer worker has decided meanwhile. Without claims, as with brokers of release 0.4, it
+only creates a schedule that is missing, and says so.
 """
 
 from __future__ import annotations
@@ -9,12 +10,15 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
+import anyio
+
 from trimq.client.client import Client
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.cron import expand
 from trimq.message.properties import LATEST_FOR
 from trimq.tasks.task import TaskSettings
+from trimq.wire.codes import RequestCode
 from trimq.wire.reasons import Reason
 
 __all__ = ["SCHEDULE", "TaskSchedule"]
@@ -32,12 +36,18 @@ class TaskSchedule:
         self._settings = settings
         self._client = client
         self._is_late = False
+        self._worker = client.instance.rng.getrandbits(63)
+        self._started = anyio.current_time()
 
     async def set_up(self) -> bool:
         """Return False if it must be repeated. Raises `TrimqError`."""
         topic, cron = self._settings.topic, self._settings.cron
         try:
-            await (self._catch_up() if self._is_late else self._decide())
+            is_last = await self._claim()
+            if is_last is None and self._is_late:
+                await self._catch_up()
+            elif is_last is not False:
+                await self._decide()
         except TrimqError as error:
             is_refused = error.reason in (Reason.DISK_FULL, Reason.READ_ONLY)  # only a worker can free the disk
             if not is_refused and not isinstance(error, NoRoute | Disconnected):
@@ -47,6 +57,19 @@ class TaskSchedule:
             self._is_late = True
             return False
         return True
+
+    async def _claim(self) -> bool | None:
+        """Return whether no later worker has decided, or None if some replica group cannot tell."""
+        topic, instance = self._settings.topic, self._client.instance
+        responses = []
+        for group in (await instance.routes.whole(topic)).groups:
+            age_ms = round(1000 * (anyio.current_time() - self._started))
+            ext = {"topic": topic, "worker": str(self._worker), "ageMs": str(age_ms)}
+            try:
+                responses.append(await self._client.admin.session.request(group.name, RequestCode.CLAIM_SCHEDULE, ext))
+            except (Denied, BrokerError):  # a worker need not have the right to send
+                return None
+        return not any("superseded" in response.ext for response in responses)
 
     async def _decide(self) -> None:
         client, topic = self._client, self._settings.topic

@@ -11,9 +11,11 @@ from typing import Final
 import anyio
 
 from trimq.client.client import Client
+from trimq.client.connection import ATTEMPT_S
 from trimq.client.model import Message
 from trimq.client.outages import through_outage
-from trimq.errors import BadRequest, BrokerError, Denied, TrimqError
+from trimq.client.timing import map_concurrently
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, STRICT_ORDER, TopicConfig
 from trimq.wire.codes import RequestCode
@@ -81,15 +83,39 @@ class DeclaredTopic:
                 await instance.routes.confirm_missing(spec.name)
                 route = await instance.namesrv.route(spec.name)
             if route is None:
-                options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
-                await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
+                await self._create()
                 route = await instance.routes.route(spec.name)
             is_special = spec.has_priorities or spec.is_ordered or spec.kept_for is not None
             led = [group.name for group in route.groups if group.leader is not None]
-            for group in led if is_special else ():
-                await self._check(group)
+            failures = await map_concurrently(self._check_briefly, led if is_special else (), most=16)
+            if failures and all(failures):
+                await self._check(led[0])
         self._exists = True
-        return len(led) == len(route.groups) and not (await instance.namesrv.cluster(spec.name)).missing
+        is_complete = len(led) == len(route.groups) and not any(failures)
+        return is_complete and not (await instance.namesrv.cluster(spec.name)).missing
+
+    async def _create(self) -> None:
+        """Create the topic with all its attributes, so that a replica group that is down gets them too."""
+        from trimq.admin.topics import topic_attributes  # only a program with tasks loads the admin library
+
+        spec, admin = self._spec, self._client.admin
+        attributes = topic_attributes(priority=spec.has_priorities, until_done=spec.kept_for is not None)
+        attributes[KEEP_FOR_GROUP] = spec.kept_for
+        try:
+            await admin._create_topic(
+                spec.name, spec.queues, None, {**attributes, STRICT_ORDER: "true"} if spec.is_ordered else attributes
+            )
+        except TrimqError as error:
+            if error.retriable or not spec.is_ordered:
+                raise
+            await admin._create_topic(spec.name, spec.queues, None, attributes)  # `_check` says what it lacks
+
+    async def _check_briefly(self, group: str) -> bool:
+        """Return True if the replica group is unavailable. It must not hold up the jobs for the others."""
+        with anyio.move_on_after(ATTEMPT_S), suppress(Disconnected, NoRoute):
+            await self._check(group)
+            return False
+        return True
 
     async def send(self, message: Message) -> None:
         """Send a message. If that fails, declare the topic for the next attempt, since it may have been deleted."""

@@ -213,13 +213,12 @@ class RequestCode(IntEnum):
     """trimq extension: read the catalog. Body: `trimq.wire.body.catalog.CatalogPage`."""
     MERGE_CATALOG = 9071
     POLL_TOPIC_KINDS = 9072
-    """Poll a name server for changes to the non-plain topics of other replica groups."""
+    """Sent by the brokers of release 0.4 and earlier, and no longer served, like 9075 and 9083."""
     GET_SCHEDULE = 9073
     """Get one cron schedule with its message."""
     RESTORE_CUT = 9074
     """Create a savepoint with given end offsets."""
     GET_CATALOG_CHANGES = 9075
-    """Read the cluster-wide changes that a replica group has, for another replica group."""
     GET_CATALOG_PROBLEMS = 9076
     """List the replica groups whose changes a leader cannot follow."""
     SET_QUOTAS = 9077
@@ -234,7 +233,6 @@ class RequestCode(IntEnum):
     ADOPT_KEYS = 9082
     """Fetch the idempotency keys of a replica group that is being drained, and succeed once that is done."""
     CHECK_LITE_BINDING = 9083
-    """Ask another replica group whether it could bind a consumer group to a parent of lite topics."""
     RELAY_LITE_REQUEST = 9090
     RELAY_GRPC_REQUEST = 9091
     """Serve a request for a gRPC client of another server (`trimq.grpc.relay`)."""
@@ -258,6 +256,14 @@ class RequestCode(IntEnum):
     LIST_JOBS = 9111
     COUNT_JOBS = 9112
     CHANGE_JOB = 9113
+    POLL_DIRECTORY = 9120
+    """trimq extension: ask another replica group for its news (`broker.directory.messages`)."""
+    BECOME_HOME = 9121
+    """trimq extension: make a replica group the home of the directory."""
+    NOTIFY_ROUTES_CHANGED = 9122
+    """trimq extension, broker to client: refresh the routes of some topics."""
+    CLAIM_SCHEDULE = 9123
+    """trimq extension: ask whether a worker is the last to have started of those that decide on a task's schedule."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

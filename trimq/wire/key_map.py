@@ -29,6 +29,8 @@ class KeyMap:
     """The awaited groups that the name server does not mention. They may be down, or may have left the topic."""
     lists_down: bool = field(default=False, compare=False)
     """Whether the name server names every group that has just gone down. One that it omits lacks the topic."""
+    is_recorded: bool = field(default=False, compare=False)
+    """Whether the directory has named the replica groups. Otherwise a new topic may still appear in further ones."""
     deadlines: Mapping[str, float] = field(default_factory=dict, compare=False)
     """For each group that is down, the time until which its keys wait."""
 
@@ -50,7 +52,8 @@ class KeyMap:
             awaited=frozenset(each.brokerName for each in known if each.waitMs),
             vacated=frozenset(each.brokerName for each in known if not each.waitMs),
             unknown=tuple(each.brokerName for each in down if not each.writeQueueNums),
-            lists_down=route.listsDown is True,
+            lists_down=route.listsDown is True or route.isRecorded is True,
+            is_recorded=route.isRecorded is True,
             deadlines={each.brokerName: now + each.waitMs / 1000 for each in down},
         )
 
@@ -80,6 +83,7 @@ class KeyMap:
             vacated=self.vacated | vacated,
             unlisted=frozenset(kept).difference(self.unknown),
             lists_down=self.lists_down,
+            is_recorded=self.is_recorded,
             deadlines={group: at for group, at in deadlines.items() if group in kept or group in self.shares},
         )
 

@@ -76,6 +76,8 @@ class Reason(StrEnum):
     """The replica stopped leading after the request had reached it."""
     OUTCOME_UNKNOWN = "outcome_unknown"
     """The request may have taken effect, or may yet do so."""
+    HOME_IS_DOWN = "home_is_down"
+    """A cluster-wide change needs the replica group that keeps the directory. It may yet take effect."""
     UNKNOWN_ATTRIBUTE = "unknown_attribute"
     """The broker does not support one of a topic's or a consumer group's attributes."""
     DISK_FULL = "disk_full"

@@ -17,8 +17,8 @@ from typing import Final
 
 import trio
 
-from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.idempotency.keys import Keys
+from broker.cluster.other_groups import OtherGroups
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.metadata.idempotency import KEYS, KEYS_ADOPTED, PLACEMENTS, KeyPlacement
@@ -95,7 +95,7 @@ class Placements(Component):
         admission: Admission,
         replicator: RaftReplicator,
         peers: Peers,
-        sources: CatalogSources,
+        others: OtherGroups,
         owners: Owners,
         keys: Keys,
         counters: Counters,
@@ -105,7 +105,7 @@ class Placements(Component):
         self._admission = admission
         self._replicator = replicator
         self._peers = peers
-        self._sources = sources
+        self._others = others
         self._owners = owners
         self._keys = keys
         self._checks: dict[int, _Check] = {}
@@ -176,7 +176,7 @@ class Placements(Component):
 
     async def _update(self, tid: int, name: str, check: _Check) -> None:
         await self._peers.require_level_7("idempotency keys")
-        addresses = await self._sources.groups()
+        addresses = await self._others.groups()
         if addresses is None:
             raise _unavailable("no name server responds")
         found = await self._owners.route(name, max_age_s=0) if addresses else TopicRouteData()
@@ -189,7 +189,7 @@ class Placements(Component):
         others = {*before.members, *down, *(each.brokerName for each in found.brokerDatas)} & addresses.keys()
         if absent := sorted(group for group in others if not addresses[group]):
             raise _unavailable(f"{', '.join(absent)} is down, and may have some")
-        if others and not self._sources.may_log_in:
+        if others and not self._others.may_log_in:
             self._counters.keys_without_account += 1
             raise _unavailable("the brokers have no account for each other: set innerClientAuthenticationCredentials")
         await self._admission.apply([PLACEMENTS.put(tid, KeyPlacement(wanted, is_ready=False))])
@@ -229,7 +229,7 @@ class Placements(Component):
         while True:
             ext = _HandOverHeader(topic=topic.name, group=self._name, start=start).to_ext()
             request = Command(code=RequestCode.HAND_OVER_KEYS, ext=ext, body=placement.to_json())
-            response = await self._sources.request(address, request)
+            response = await self._others.request(address, request)
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 return  # such a broker has no keys
             page = KeyPage.from_json(succeeded(response).body)
@@ -259,7 +259,7 @@ class Placements(Component):
         if not keyed:
             return left
         try:
-            if (addresses := await self._sources.groups()) is None:
+            if (addresses := await self._others.groups()) is None:
                 raise _unavailable("no name server responds")
             if addresses.keys() != self._adopters:
                 self._adopted, self._adopters = {}, set(addresses)
@@ -295,7 +295,7 @@ class Placements(Component):
             if not addresses[group]:
                 return f"{group} has no leader"
             ext = _AdoptHeader(topic=topic.name, group=self._name, preview=preview).to_ext()
-            response = await self._sources.request(addresses[group], Command(code=RequestCode.ADOPT_KEYS, ext=ext))
+            response = await self._others.request(addresses[group], Command(code=RequestCode.ADOPT_KEYS, ext=ext))
             if response.code != ResponseCode.SUCCESS:
                 problem = f"{group}: {response.remark}"
         return problem

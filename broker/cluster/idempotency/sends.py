@@ -17,7 +17,7 @@ from broker.deferred.delay_routing import TIMER_TOPIC
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.charging import current_payer
-from broker.log.requests import Placed, PutMessage, Response, born_host, illegal
+from broker.log.requests import Placed, PutMessage, Response, Sequenced, born_host, illegal
 from broker.metadata.idempotency import KEYS, window_ms
 from broker.metadata.ops import Op
 from broker.metadata.topics import Topic
@@ -82,8 +82,9 @@ class OnceProcessor(Component):
     def send(self, request: TypedRequest[OnceHeader], reply: ReplyTo) -> bytes | None:
         """Store the messages unless their key is known. Raises `Refused` before anything is stored."""
         messages, response = _decode(request, reply), later(request, reply, is_trimq=True)
+        sequence = request.header.sequence if len(messages) == 1 else None
         if request.header.look_up:
-            self._resends.add(partial(self._look_up, messages[0], response), response)
+            self._resends.add(partial(self._look_up, messages[0], sequence, response), response)
             return None
         account, bodies = _account(), _bodies(request.header, messages)
         topic, digest = self._topic(messages[0]), _digest(account, request.header.key)
@@ -100,7 +101,7 @@ class OnceProcessor(Component):
             code = ResponseCode.NOT_LEADER_FOR_QUEUE
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
         try:
-            self._store(topic, digest, messages, response, account, bodies)
+            self._store(topic, digest, messages, response, account, bodies, sequence)
         except StillCounting:
             raise
         except Refused as refused:
@@ -108,8 +109,8 @@ class OnceProcessor(Component):
             raise
         return None
 
-    async def _look_up(self, message: PutMessage, response: Response) -> None:
-        """Respond with the receipt of the message that has this one's id, or with none."""
+    async def _look_up(self, message: PutMessage, sequence: Sequenced | None, response: Response) -> None:
+        """Respond with the receipt of the message that has this one's id or sequence, or with none."""
         await self._admission.settle()
         rows = []
         for topic in (*_WAITING_IN, message.topic):  # in the order in which a delayed message moves
@@ -121,6 +122,8 @@ class OnceProcessor(Component):
             elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
                 continue
             rows = [self._row(message.topic, message, place)]
+        if not rows and sequence and (expired := self._admission.sends.duplicates.place_of(message, sequence)):
+            rows = [self._row(message.topic, message, expired)]
         frame = _frame(response, rows, _DUPLICATE if rows else {})
         response.send(self._repeated(response, rows, frame) if rows else frame)
 
@@ -143,6 +146,7 @@ class OnceProcessor(Component):
         response: Response,
         account: Account | None,
         bodies: str,
+        sequence: Sequenced | None,
     ) -> None:
         kind, topics = ONCE if len(messages) == 1 else ATOMIC, [message.topic for message in messages]
         for message in messages:
@@ -157,7 +161,7 @@ class OnceProcessor(Component):
             op = self._keys.remember(topic.tid, digest, rows, window_ms(topic.attributes), bodies=bodies, account=payer)
             return op, _frame(response, rows, _compared(bodies, bodies) if self._keys.keeps_bodies else {})
 
-        self._admission.sends.put_concluded(messages, response, conclude, ROW_BYTES * len(messages))
+        self._admission.sends.put_concluded(messages, response, conclude, ROW_BYTES * len(messages), sequence)
         for name, message in zip(topics, messages, strict=True):
             self._counters.took(1, len(message.body), name.decode())
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from broker.metadata.directory import shares_elsewhere
 from broker.metadata.lite import LiteSettings
 from broker.metadata.tables import Tables
-from broker.metadata.topic_kinds import kinds_elsewhere
 from trimq.wire.body.lite import CURRENT, LiteSubscription
 from trimq.wire.headers.lite import ALSO_NEEDED_IN
 
@@ -31,5 +31,5 @@ def must_reach_all(tables: Tables, change: LiteSubscription) -> bool:
 def reach_fields(tables: Tables, changes: Iterable[LiteSubscription]) -> dict[str, str]:
     """Return the response fields that name the other replica groups that need these changes, even if they are down."""
     topics = {change.topic for change in changes if must_reach_all(tables, change)}
-    groups = {group for topic in topics for group in kinds_elsewhere(tables, topic)}
+    groups = {group for topic in topics for group in shares_elsewhere(tables.rows, topic)}
     return {ALSO_NEEDED_IN: ",".join(sorted(groups))} if groups else {}

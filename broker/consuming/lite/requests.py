@@ -6,7 +6,7 @@ A consumer group's first request binds it to the parent topic, unless an operato
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -18,7 +18,6 @@ from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
-from broker.consuming.lite.binding import BindingChecks
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import AGAIN_S, LiteGroup, LiteTerm
 from broker.consuming.lite.origin import client_address
@@ -80,7 +79,7 @@ class LiteProcessor(Component):
         cursors: Cursors,
         server: PopServer,
         peers: Peers,
-        bindings: BindingChecks,
+        require_consent: Callable[[str, str], Awaitable[None]],
     ) -> None:
         self._config = config
         self._state = state
@@ -94,7 +93,7 @@ class LiteProcessor(Component):
         self._cursors = cursors
         cursors.on_settled.append(self._settled)
         self._peers = peers
-        self._bindings = bindings
+        self._require_consent = require_consent
         self._groups: dict[int, LiteGroup] = {}
         self._term = LiteTerm()
         self._tasks: trio.Nursery | None = None
@@ -240,7 +239,7 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId must have 1 to {CLIENT_ID_MAX} characters")
         self.parent(topic)
         await self._peers.raise_level(LEVEL_6, "lite topics")
-        await self._bindings.require_consent(name, topic)
+        await self._require_consent(name, topic)
         info = self._admission.ensure_group(name)
         if lite.bound_topic(info) != topic:
             check_binding(self._state, info, topic)

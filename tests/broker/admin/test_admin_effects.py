@@ -218,8 +218,15 @@ async def test_settings_of_consumer_groups_without_an_effect_are_refused_by_name
 
 ACCOUNTS = {*range(3001, 3011), *range(50, 54), Code.LIST_AUDIT}
 """Tested in `tests/auth/test_access.py`."""
-CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG, Code.GET_CATALOG_CHANGES, Code.GET_CATALOG_PROBLEMS}
-"""Tested in `tests/broker/cluster/`."""
+CATALOG = {
+    Code.GET_CATALOG,
+    Code.MERGE_CATALOG,
+    Code.GET_CATALOG_PROBLEMS,
+    Code.POLL_DIRECTORY,
+    Code.BECOME_HOME,
+    Code.FORGET_GROUP,
+}
+"""Tested in `tests/broker/cluster/` and `tests/directory/`."""
 
 
 OF_OPERATORS = (
@@ -227,7 +234,8 @@ OF_OPERATORS = (
     "broker.admin.leftovers",
     "broker.logical.moves",
     "broker.logical.ownership",
-    "broker.cluster.catalog",
+    "broker.admin.catalog",
+    "broker.directory",
     "broker.topics.retention",
 )
 

@@ -10,11 +10,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.cluster.catalog import requests
+from broker.admin import catalog as requests
 from broker.metadata.state import GroupState
 from tests.auth.helpers.access import ADMIN, ORDERS, make, policy
 from tests.auth.helpers.new_groups import create_accounts, group, has_the_accounts, name_server, process
-from tests.broker.helpers.topic_kinds import COMPACTED, create, is_refused, running
+from tests.broker.helpers.topic_kinds import create, running
 from tests.broker.machines import NAMESRV
 from tests.broker.support import User, World, open_local, open_user
 from trimq.admin.catalog import copy_catalog
@@ -164,12 +164,9 @@ async def test_without_a_login_it_stays_locked_until_an_operator_copies_the_cata
             assert await retries_of(admin, "billing") == 3
 
 
-async def test_kinds_are_copied_where_the_name_server_has_forgotten_them(autojump_clock: MockClock) -> None:
+async def test_the_topic_kinds_of_an_earlier_release_are_ignored(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
-        assert await merge(user, [CatalogEntry.of(TOPIC, "t", {"a": "compacted"})]) == ["topic t"]
-        assert await is_refused(user)
-        await create(user, "own", COMPACTED)
-        assert [each.name for each in await read(user) if each.kind == TOPIC] == ["own", "t"]
+        assert await merge(user, [CatalogEntry.of(TOPIC, "t", {"a": "compacted"})]) == []
 
 
 async def test_secrets_are_sealed_and_only_for_admins(autojump_clock: MockClock) -> None:
@@ -218,7 +215,6 @@ async def test_accounts_are_added_to_an_open_cluster_only_from_its_own_machine(a
         CatalogEntry.of(CONSUMER_GROUP, "no name", {"groupName": "g"}),
         CatalogEntry.of(CONSUMER_GROUP, "h", {"groupName": "h", "retryQueueNums": -1}),
         CatalogEntry.of(SUBSCRIPTION, "h", {"group": "h", "topic": "*", "mode": "guess"}, topic="*"),
-        CatalogEntry.of(TOPIC, "t", {"a": []}),
     ],
     ids=str,
 )

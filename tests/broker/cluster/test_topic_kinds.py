@@ -1,4 +1,4 @@
-"""A send does not create a topic that another replica group has with another kind, even while that one is down."""
+"""A send does not create a topic that another replica group has, even while that one is down."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.directory.exchange import LONGEST_PAUSE_S
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.auth.helpers.new_groups import name_server
@@ -30,7 +31,7 @@ async def test_only_an_operator_creates_the_topic_in_another_replica_group(
             await create(a, "plain", "+message.type=FIFO")
         assert await is_refused(b)
         assert (await b.send("t", b"x", props={"DELAY": "1"})).code == ResponseCode.TOPIC_NOT_EXIST
-        assert not await is_refused(b, "plain")
+        assert await is_refused(b, "plain")
         async with running(world, "c") as new:
             assert await is_refused(new)
         await create(b, "t", attributes)
@@ -50,6 +51,7 @@ async def test_the_name_is_free_once_the_topic_is_deleted_or_its_replica_group_r
         assert await is_refused(b, "kept")
         async with open_user(world, NAMESRV, host=NAMESRV.partition(":")[0]) as operator:
             assert (await operator.request(Code.FORGET_GROUP, {"brokerName": "a"})).code == ResponseCode.SUCCESS
+        await trio.sleep(LONGEST_PAUSE_S + 0.5)
         assert not await is_refused(b, "kept")
 
 

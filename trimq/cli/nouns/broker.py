@@ -57,6 +57,8 @@ def _summary(report: GroupReport) -> dict[str, Any]:
         "cluster": report.cluster,
         "strategy": report.strategy or None,
         "leader": report.leader,
+        "home": report.directory and report.directory.home,
+        "revision": report.directory and report.directory.revision,
         "replicas": [
             {
                 "node": row.node,
@@ -71,6 +73,13 @@ def _summary(report: GroupReport) -> dict[str, Any]:
             for row in shared.replica_rows(report)
         ],
     }
+
+
+def _copy_text(summary: dict[str, Any]) -> str:
+    if not summary["home"]:
+        return "none" if summary["strategy"] else "unknown"
+    whose = "home" if summary["home"] == summary["broker"] else f"from {summary['home']}"
+    return f"revision {summary['revision']}, {whose}"
 
 
 def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
@@ -101,15 +110,17 @@ async def _report_omitted(admin: Admin, broker: str | None) -> None:
 def list_brokers(namesrv: str, as_json: bool) -> None:
     """List replica groups and their leaders.
 
-    Exits with status 1 if a replica's state is unknown.
+    With several, also show the revision of each one's copy of the directory, and which is its home. Exits with status 1
+    if a replica's state is unknown.
     """
     reports = call(namesrv, lambda admin: admin.replica_groups())
     summaries = [_summary(each) for each in reports]
     if as_json:
         print_json(summaries)
     elif summaries:
+        has_directory = any(each["home"] for each in summaries)
         print_table(
-            ["broker", "strategy", "leader", "replicas up", "version"],
+            ["broker", "strategy", "leader", "replicas up", "version", *["directory"] * has_directory],
             [
                 [
                     each["broker"],
@@ -117,6 +128,7 @@ def list_brokers(namesrv: str, as_json: bool) -> None:
                     each["leader"] or ("none" if each["strategy"] else "unknown"),
                     f"{sum(r['role'] in _UP for r in each['replicas'])} of {len(each['replicas'])}",
                     " ".join(sorted({r["version"] for r in each["replicas"] if r["version"]})),
+                    *[_copy_text(each)] * has_directory,
                 ]
                 for each in summaries
             ],
@@ -136,7 +148,8 @@ def show(group: str, namesrv: str, as_json: bool) -> None:
     if as_json:
         print_json(summary)
     else:
-        print_fields({name: value for name, value in summary.items() if name != "replicas"})
+        hidden = ("replicas",) if summary["home"] else ("replicas", "home", "revision")
+        print_fields({name: value for name, value in summary.items() if name not in hidden})
         echo()
         print_table(
             ["node", "role", "address", "term", "lag (bytes)", "version"],
@@ -201,6 +214,22 @@ def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
 
     leader = call(namesrv, hand_over)
     shared.print_transfer(group, leader, as_json)
+
+
+@command.command()
+@_name
+@common_options
+def home(group: str, namesrv: str, as_json: bool) -> None:
+    """Make a replica group the home of the directory.
+
+    Creating or changing a topic for the whole cluster needs the home. Use this if it is down for long. It need not
+    respond, and follows the new home when it returns. A drain or a deletion of the home moves it by itself.
+    """
+    former = call(namesrv, lambda admin: admin.move_home(group))
+    if as_json:
+        print_json({"home": group, "former": former})
+    else:
+        echo(f"{group} is the home" + ("" if former == group else f", instead of {former}"))
 
 
 @command.command("add-replica")

@@ -51,7 +51,7 @@ SUBSCRIPTION: Final = "subscription"
 REQUEST_MODE: Final = "request mode"
 """The value is a `SetRequestModeRequest`."""
 TOPIC: Final = "topic"
-"""The value maps replica groups to the `topic_kind` that the topic has there. A plain topic has no entry."""
+"""Listed by brokers up to release 0.4. The value maps replica groups to the `topic_kind` that it has there."""
 
 
 class CatalogEntry(Body, frozen=True, kw_only=True, omit_defaults=True):

@@ -17,6 +17,8 @@ __all__ = [
     "KEY_RULE",
     "PORT_STRIDE",
     "RECENT_MS",
+    "ROUTE_NOTICES",
+    "DirectoryStatus",
     "GroupStatus",
     "Hello",
     "ReplicaStatus",
@@ -39,6 +41,8 @@ KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""
 CANCEL_POP: Final = "cancel-pop"
 """The broker ends a held pop at its consumer's request."""
+ROUTE_NOTICES: Final = "route-notices"
+"""The broker tells the client when a topic has changed."""
 FEATURES: Final = (
     "cbor",
     "sequences",
@@ -52,6 +56,7 @@ FEATURES: Final = (
     "level-7",
     CANCEL_POP,
     "level-8",
+    ROUTE_NOTICES,
 )
 """The features of this release.
 
@@ -164,6 +169,17 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
         return self.role == "unformed"
 
 
+class DirectoryStatus(Body, frozen=True, kw_only=True):
+    """One replica group's copy of the directory."""
+
+    home: str
+    generation: I64
+    """Rises when another replica group becomes the home."""
+    revision: I64
+    unreported: I64 = 0
+    """On a leader, the number of its replica group's changes that the home has not recorded."""
+
+
 class GroupStatus(Body, frozen=True, kw_only=True):
     """The response to 9001: the state of a replica group, as seen by the responding replica."""
 
@@ -172,6 +188,8 @@ class GroupStatus(Body, frozen=True, kw_only=True):
     cluster: str = ""
     configured: I32 = 0
     """The number of members in its configuration."""
+    directory: DirectoryStatus | None = None
+    """None in a cluster of one replica group, and before 0.5."""
     group: str
     leader: str | None = None
     """The node id of the leader, or None if no leader is known."""

@@ -105,6 +105,8 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
     downGroups: Optional[list[str]] = UNSET
     """A trimq extension: the replica groups that are down and may have the topic."""
     filterServerTable: dict[str, list[str]] = {}
+    isRecorded: Optional[bool] = UNSET
+    """A trimq extension: the directory has named the topic's replica groups, so none is still to appear."""
     listsDown: Optional[bool] = UNSET
     """A trimq extension: the name server has run for long enough to name every group that has just gone down."""
     missingQueues: Optional[list[MissingQueues]] = UNSET
@@ -136,6 +138,8 @@ class ClusterInfo(Body, frozen=True, kw_only=True):
     brokerAddrTable: dict[str, BrokerData] = {}
     clusterAddrTable: dict[str, list[str]] = {}
     """The broker names of each cluster."""
+    isStarting: Optional[bool] = UNSET
+    """A trimq extension, with the next: the name server has just started, and no leader has registered yet."""
     missingGroups: Optional[list[BrokerData]] = UNSET
     """A trimq extension, sent on request: replica groups that were registered but have no live replica."""
     removedGroups: Optional[list[str]] = UNSET

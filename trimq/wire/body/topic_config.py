@@ -45,6 +45,8 @@ LOGICAL_QUEUES_MAX = 1_024
 
 class TopicConfig(Body, frozen=True, kw_only=True):
     attributes: dict[str, str] = {}
+    keyMap: Optional[dict[str, I32]] = UNSET
+    """A trimq extension, in a registration: the queues that take keys, in each replica group that has the topic."""
     mappingDetail: Optional[MappingDetail] = UNSET
     """Set for a topic with logical queues, in the response to 351."""
     order: bool = False

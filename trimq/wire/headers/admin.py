@@ -108,6 +108,10 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
     force: bool | None = None
     auto: bool = False
     """trimq extension: auto-create the topic as a first send would, if allowed. An existing topic is unchanged."""
+    groups: str = ""
+    """trimq extension: make the change in these comma-separated replica groups, or with `*` in all undrained ones."""
+    only: str | None = None
+    """With `groups`: create no topic, and beside the attributes change only these: `read`, `write` and `perm`."""
 
     @classmethod
     def like(cls, topic: TopicConfig, read: int, write: int, perm: int) -> CreateTopicHeader:

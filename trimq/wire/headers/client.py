@@ -8,8 +8,9 @@ leader of its group. A client follows a hint only if its term is at least the ne
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Self
+from zlib import crc32
 
 import msgspec
 
@@ -23,6 +24,7 @@ __all__ = [
     "HelloHeader",
     "LeaderHint",
     "NotifyIdsChangedHeader",
+    "RoutesChangedHeader",
     "UnregisterClientHeader",
 ]
 
@@ -84,3 +86,19 @@ class HelloHeader(Header, frozen=True, kw_only=True):
     client: str = ""
     features: str = ""
     """Separated by commas."""
+
+
+class RoutesChangedHeader(Header, frozen=True, kw_only=True):
+    """Code 9122, broker to client."""
+
+    topics: str = ""
+    """The CRC-32 of each changed topic's name, with spaces between them."""
+
+    @classmethod
+    def of(cls, names: Iterable[str]) -> RoutesChangedHeader:
+        return cls(topics=" ".join(str(crc32(name.encode())) for name in names))
+
+    def among(self, names: Iterable[str]) -> list[str]:
+        """Return those of these topics that may have changed."""
+        listed = set(self.topics.split())
+        return [name for name in names if str(crc32(name.encode())) in listed]

@@ -54,7 +54,7 @@ _SHORT_NAMES: Final = {
 _U64_MAX: Final = 2**64 - 1
 
 
-def _sequence(header: SendHeader | AtomicHeader) -> Sequence | None:
+def _sequence(header: SendHeader | AtomicHeader | OnceHeader) -> Sequence | None:
     """Return the producer's sequence, or None if the send is not numbered. Raises `ProtocolError` if malformed."""
     if not header.pid:
         return None
@@ -223,7 +223,7 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
 class OnceHeader(Header, frozen=True, kw_only=True):
     """Code 9099. The body is that of an atomic send."""
 
-    quiet = frozenset({"look_up"})
+    quiet = frozenset({"look_up", "pe", "ps", "pf"})
 
     producer_group: str = ""
     born_timestamp: I64
@@ -234,6 +234,13 @@ class OnceHeader(Header, frozen=True, kw_only=True):
     """Their digest (`digest_of_bodies`) if any is compressed, because a broker does not decompress."""
     look_up: bool = False
     """Store nothing, and return the receipt of the message with the first one's id, if there is one."""
+    pid: str = ""
+    """With the next three, a sequence for a single message. A look-up finds it by that even after it has expired."""
+    pe: I32 = -1
+    ps: I64 = -1
+    pf: I64 = -1
+
+    sequence = property(_sequence)
 
 
 class PushReplyHeader(SendHeader, frozen=True, kw_only=True):

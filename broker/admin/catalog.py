@@ -15,8 +15,7 @@ import msgspec
 
 from broker.accounts import Account
 from broker.auth.rights import INSPECT
-from broker.cluster.catalog.entries import position
-from broker.cluster.catalog.feed import ChangeFeed
+from broker.cluster.catalog_entries import Catalog, position
 from broker.config import BrokerConfig
 from broker.hooks import Component
 from broker.log.admission import Admission
@@ -48,15 +47,14 @@ class CatalogRequests(Component):
         admission: Admission,
         replicator: RaftReplicator,
         access: Access,
-        feed: ChangeFeed,
+        catalog: Catalog,
     ) -> None:
         self._config = config
         self._state = state
         self._admission = admission
         self._replicator = replicator
         self._access = access
-        self._feed = feed
-        self._catalog = feed.catalog
+        self._catalog = catalog
 
     @route(RequestCode.GET_CATALOG, right=INSPECT)
     async def get(self, request: Request) -> bytes:
@@ -75,22 +73,6 @@ class CatalogRequests(Component):
                 page.append(entry)
                 size += len(entry.to_json())
         return request.success(self._now(), body=CatalogPage(entries=page).to_json())
-
-    @route(RequestCode.GET_CATALOG_CHANGES)
-    async def changes(self, request: Request) -> bytes:
-        """Return a page of the change feed. With accounts it is sealed with the secret that signed the request."""
-        who = self._access.account_of(request.command)
-        page = self._feed.page(request.ext.get("cursor", ""), only_accounts="onlyAccounts" in request.ext)
-        if who is None:
-            if self._access.on:
-                raise Refused(ResponseCode.NO_PERMISSION, "the account has been deleted")
-            return request.success(self._now(), body=encode_body(page))
-        sealed = _sealed(request, who, request.ext.get("challenge", ""), page)
-        brokers = self._config.inner_account or self._config.first_account
-        accounts = sum(change.kind == ACCOUNT and change.fields is not None for change in page.changes)
-        if accounts and (brokers is None or who.name != brokers.user):
-            await self._audit_reading(request, who, accounts)
-        return request.success({**self._now(), "sealed": "true"}, body=sealed.encode())
 
     def _now(self) -> dict[str, str]:
         """Return the header with which a reader converts times to its own clock."""

@@ -32,6 +32,7 @@ __all__ = [
     "copy_ops",
     "edit_ops",
     "export",
+    "generation_of",
     "is_deleted",
     "keeps_offsets",
     "local_deletion_ops",
@@ -51,6 +52,11 @@ def export(tables: Tables, name: str) -> tuple[Version, Fields | None]:
     if group is None or KEYS.keys().isdisjoint(group.settings):
         return version, None
     return version, _fields(group)
+
+
+def generation_of(tables: Tables, name: str) -> int:
+    """Return the number of a consumer group's cluster-wide deletions."""
+    return (tables.rows.get(VERSIONS, (CONSUMER_GROUP, name)) or Version()).generation
 
 
 def edit_ops(admission: Admission, config: SubscriptionGroupConfig, keys: Collection[str]) -> list[Op]:

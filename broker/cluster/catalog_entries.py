@@ -14,8 +14,7 @@ import msgspec
 import trio
 
 from broker.accounts import Account, Policy, Secret
-from broker.cluster.catalog import shared_accounts, shared_groups
-from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster import shared_accounts, shared_groups
 from broker.cluster.group_settings import check_config, copied_settings, settings_ops
 from broker.cluster.wire_forms import group_config, group_scalars
 from broker.config import BrokerConfig
@@ -30,7 +29,6 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
 from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
-from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused
@@ -43,7 +41,6 @@ from trimq.wire.body.catalog import (
     CONSUMER_GROUP,
     REQUEST_MODE,
     SUBSCRIPTION,
-    TOPIC,
     AccountRecord,
     CatalogEntry,
     PolicyRecord,
@@ -56,13 +53,13 @@ from trimq.wire.body.subscriptions import SubscriptionRecord
 from trimq.wire.codes import ResponseCode
 from trimq.wire.signature import check_name, check_secret
 
-__all__ = ["Catalog", "position"]
+__all__ = ["Catalog", "is_tool", "position"]
 
 T = TypeVar("T")
 
 SLICE = 512
 """The number of groups and subscriptions to list before yielding to other tasks."""
-_KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
+_KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION)
 
 
 class Catalog:
@@ -76,7 +73,6 @@ class Catalog:
         replicator: RaftReplicator,
         subscriptions: SubscriptionRegistry,
         peers: Peers,
-        kinds: TopicKinds,
     ) -> None:
         self._config = config
         self._state = state
@@ -84,7 +80,6 @@ class Catalog:
         self._replicator = replicator
         self._subscriptions = subscriptions
         self._peers = peers
-        self._kinds = kinds
 
     async def entries(self, topics: Collection[str] = (), after: str = "", limit: float = inf) -> list[CatalogEntry]:
         """Return all entries, including account secrets, or only those that the consumer groups of `topics` need.
@@ -119,12 +114,10 @@ class Catalog:
             async for name in Sliced(state.accounts.by_name)
             if (account := state.accounts.by_name.get(name)) is not None
         ]
-        if limit > 0:
-            found += await self._topic_kinds()
         return [*found, *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
 
     def _settings_of(self, group: GroupInfo) -> list[CatalogEntry]:
-        if not configured(group.settings) or _is_tool(group.name):
+        if not configured(group.settings) or is_tool(group.name):
             return []
         changed_ms = self._state.change_times.changed[CONSUMER_GROUP].get(group.name, 0)
         return [self._entry(CONSUMER_GROUP, group.name, group_config(group), changed_ms)]
@@ -139,7 +132,7 @@ class Catalog:
 
     def subscriptions_of(self, group: GroupInfo) -> list[CatalogEntry]:
         """Return a group's subscriptions. They postdate its last deletion here, even if derived from offsets."""
-        if _is_tool(group.name):
+        if is_tool(group.name):
             return []
         earliest_ms = self._state.change_times.deleted[CONSUMER_GROUP].get(group.name, -1) + 1
         return [
@@ -155,13 +148,6 @@ class Catalog:
         payer = "" if kind == ACCOUNT else payer_of_group(self._state.tables, name)
         return msgspec.structs.replace(entry, generation=version.generation, version=whole or None, payer=payer)
 
-    async def _topic_kinds(self) -> Iterator[CatalogEntry]:
-        kinds = all_kinds_elsewhere(self._state.tables)
-        async for info in Sliced(self._state.topics.all()):
-            if kind := kind_of(info):
-                kinds.setdefault(info.name, {})[self._config.broker_name] = kind
-        return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
-
     def _deletions(self, kind: str) -> list[CatalogEntry]:
         times = self._state.change_times.deleted[kind]
         return [CatalogEntry(kind=kind, name=name, timeMs=time_ms) for name, time_ms in times.items()]
@@ -171,8 +157,6 @@ class Catalog:
 
         Of an earlier generation, only a subscription that was made after the deletion counts, as use of a new group.
         """
-        if entry.kind == TOPIC:
-            return False
         kind, name = entry.owner
         version = _version_of(self._admission.view.tables, entry)
         is_behind = entry.generation is not None and entry.generation < version.generation
@@ -191,7 +175,7 @@ class Catalog:
         """Add those of another replica group's subscriptions that are missing here. Raises as `merge` does."""
         wanted = [entry for entry in entries if self._lacks(entry, restore=False) and not self._is_deleted(entry)]
         missing: list[SubscriptionRecord] = []
-        for record in map(_subscription, wanted):
+        for record in map(_subscription, sorted(wanted, key=lambda entry: entry.timeMs)):
             if not self._has(record):
                 missing.append(record)
             elif "*" in record.topic:  # its time stays: each conversion between clocks would make it a little earlier
@@ -227,7 +211,6 @@ class Catalog:
         configs = [(each, _config(each)) for each in missing if each.kind == CONSUMER_GROUP]
         modes = [(each, _mode(each)) for each in missing if each.kind == REQUEST_MODE]
         subscriptions = [_subscription(each) for each in missing if each.kind == SUBSCRIPTION]
-        kinds = {each.name: _value(each, dict[str, str]) for each in missing if each.kind == TOPIC}
         versions = {each.owner: convert_body(each.version, Version) for each in missing if each.version}
 
         unchanged: set[tuple[str, str, str]] = set()
@@ -257,7 +240,6 @@ class Catalog:
             with refusals:
                 is_new = self._admission.view.group(mode.group) is None
                 self._admission.put_ops([*self._admission.group_ops(mode.group), mode] if is_new else [mode])
-        unchanged |= {(TOPIC, topic, "") for topic, value in kinds.items() if not self._kinds.add(topic, value)}
         if subscriptions:
             unchanged |= {(SUBSCRIPTION, each.group, each.topic) for each in subscriptions if self._has(each)}
             await self._subscriptions.merge(subscriptions)
@@ -282,11 +264,10 @@ class Catalog:
         if entry.kind == CONSUMER_GROUP:
             known = tables.groups.get(entry.name)
             return known is None or not configured(known.settings)
-        if entry.topic and "*" not in entry.topic and tables.topics.get(entry.topic.encode()) is None:
-            # it would outlive the topic's deletion, and `CatalogCopier` fetches it if the topic is created
-            return False
         if entry.kind == REQUEST_MODE:
             return self._state.pop.mode(entry.topic, entry.name) is None
+        if entry.topic and "*" not in entry.topic and tables.topics.get(entry.topic.encode()) is None:
+            return False  # it would outlive the topic's deletion, and the directory has it if the topic is created
         return entry.kind in _KINDS
 
     def _has(self, record: SubscriptionRecord) -> bool:
@@ -314,7 +295,7 @@ def _version_of(tables: Tables, entry: CatalogEntry) -> Version:
     return tables.rows.get(VERSIONS, entry.owner) or Version()
 
 
-def _is_tool(group: str) -> bool:
+def is_tool(group: str) -> bool:
     """Return whether a consumer group belongs to a tool. Tools create theirs wherever they need them."""
     return names.is_system_group(group) or group.startswith("TRIMQ_")
 
@@ -333,7 +314,7 @@ def _record(account: Account) -> AccountRecord:
 def _value(entry: CatalogEntry, kind: type[T]) -> T:
     try:
         if entry.kind != ACCOUNT:
-            (names.check_topic if entry.kind == TOPIC else names.check_group)(entry.name)
+            names.check_group(entry.name)
         if entry.kind in (SUBSCRIPTION, REQUEST_MODE):
             (names.check_pattern if "*" in entry.topic else names.check_topic)(entry.topic)
     except BadName as error:

@@ -3,7 +3,7 @@
 Accounts are stored in each replica group's log, so a new group, a group that was down when the first account was
 created, and a replica with an empty disk all start without any. Such a replica detects that it needs them from another
 replica in its process (a *neighbour*), from a name server, or from its own configuration. It then serves no clients
-until its log has an account. The leader copies the cluster's accounts (`broker.cluster.catalog.copying`), or an
+until its log has an account. The leader copies the cluster's accounts (`broker.cluster.first_copy`), or an
 operator does.
 
 A replica group whose last account was deleted is deliberately open. Its audit trail distinguishes it from a new one.
@@ -15,7 +15,7 @@ import logging
 
 import trio
 
-from broker.cluster.catalog.feed import ChangeFeed
+from broker.cluster.catalog_entries import Catalog
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, before_serving
@@ -41,7 +41,7 @@ class ClusterAccounts(Component):
         access: Access,
         hosted: list[ClusterAccounts],
         registration: Registration,
-        feed: ChangeFeed,
+        catalog: Catalog,
     ) -> None:
         self._config = config
         self._state = state
@@ -52,7 +52,7 @@ class ClusterAccounts(Component):
         self._registration = registration
         self._began_empty = not self._store.log.last.index
         self.was_locked = trio.Event()
-        self._feed = feed
+        self._catalog = catalog
         self._access.neighbour = self._neighbour_access
         self._state.on_accounts.append(self._accounts_changed)
         registration.on_cluster_accounts.append(self._lock)
@@ -77,9 +77,9 @@ class ClusterAccounts(Component):
         if not self._access.on:
             await self._registration.published()
 
-    def neighbour_catalogs(self) -> dict[str, ChangeFeed | None]:
+    def neighbour_catalogs(self) -> dict[str, Catalog | None]:
         """Return the catalogs of the cluster's other replica groups in this process, with None for a stale one."""
-        return {each._config.broker_name: each._feed if each._is_current() else None for each in self._of_cluster()}
+        return {each._config.broker_name: each._catalog if each._is_current() else None for each in self._of_cluster()}
 
     def has_neighbour_with_accounts(self) -> bool:
         return bool(self._neighbours())

@@ -1,0 +1,84 @@
+"""The cluster works while its home is down, and an operator can see and move the home."""
+
+from collections import Counter
+
+import pytest
+import trio
+
+from tests.directory.site import GROUPS, A, B, C, Outage, run
+from tests.spec.directory import explore
+from trimq import Start
+from trimq.errors import TrimqError
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_histories(seed):
+    assert explore(seed, Counter()) == ""
+
+
+async def homes(mq):
+    return {each.name: each.directory.home for each in await mq.admin.replica_groups() if each.directory}
+
+
+async def problems(mq):
+    return [f"{each.what}: {each.next}" for each in await mq.admin.diagnose() if "directory" in each.what]
+
+
+def test_the_other_groups_work_after_ten_minutes_without_the_home_and_with_new_name_servers():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("orders", queues=2)
+            before = {key: (await mq.send("orders", "old", order_key=key)).queue for key in "abcdefghijkl"}
+            assert await homes(mq) == dict.fromkeys(GROUPS, A)
+        await Outage(A, 600, restarts_name_servers=True).begin(cluster)
+        keys = [key for key, queue in before.items() if queue.group != A]
+
+        async with cluster.sim.client() as mq:
+            for key in keys:
+                assert (await mq.send("orders", "new", order_key=key)).queue == before[key]
+            for mode in "subscribe", "pop":
+                async with getattr(mq, mode)("orders", group=mode, start=Start.FIRST) as consumer:
+                    texts = []
+                    with trio.fail_after(30):
+                        async for message in consumer:
+                            texts.append(message.text)
+                            if mode == "pop":
+                                await message.ack()
+                            if len(texts) == 2 * len(keys):
+                                break
+                assert Counter(texts) == {"old": len(keys), "new": len(keys)}
+            assert (await mq.send("first-used", "text")).queue.group != A
+            await mq.admin.create_topic("orders", queues=2)
+            with pytest.raises(TrimqError, match=f"needs {A}, the home of the directory"):
+                await mq.admin.create_topic("refunds")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("replication", ["single", "sync"])
+def test_a_lost_home_is_replaced_as_doctor_advises_and_follows_when_it_returns(replication):
+    async def scenario(cluster):
+        outage = Outage(A)
+        await outage.begin(cluster)
+        async with cluster.sim.client() as mq:
+            (problem,) = await problems(mq)
+            assert f"trimq broker home {B}" in problem
+            assert await mq.admin.move_home(B) == A
+            assert await problems(mq) == []
+            await mq.admin.create_topic("orders", queues=2, compacted=True)
+            await outage.end(cluster)
+            assert await homes(mq) == dict.fromkeys(GROUPS, B)
+            assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
+
+    run(scenario, replication)
+
+
+def test_a_topic_is_created_during_the_failover_of_the_home():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await cluster.leader(A).kill()
+            await mq.admin.create_topic("orders", queues=2)
+            await trio.sleep(3)
+            assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
+
+    run(scenario, "raft")
