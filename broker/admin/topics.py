@@ -21,12 +21,12 @@ from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
 from broker.deferred.pending import pending_for
 from broker.directory.messages import TopicChange
-from broker.directory.rules import require_one_kind
+from broker.directory.rules import deleting_attributes, require_one_kind
 from broker.directory.service import Directory
 from broker.hooks import Component
 from broker.log.charging import paying_account, with_charges
 from broker.log.metadata_ops import create_topic
-from broker.metadata.directory import RECORDS, Share, shares_elsewhere
+from broker.metadata.directory import RECORDS, Record, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
 from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits, without_limits
@@ -170,7 +170,11 @@ class TopicAdmin(Component):
             if not await self._change_everywhere(header, request):
                 await self._admission.apply(self._change(header, request))
         await self._publish([header.topic])
-        return request.success()
+        holders = ",".join(sorted(self._record(header.topic).shares)) if header.groups else ""
+        return request.success({"recorded": holders} if holders else {})
+
+    def _record(self, topic: str) -> Record:
+        return self._state.rows.get(RECORDS, (catalog.TOPIC, topic)) or Record()
 
     async def _publish(self, topics: Iterable[str]) -> None:
         """Wait briefly until the name servers and the running replica groups know of a change."""
@@ -197,25 +201,24 @@ class TopicAdmin(Component):
     async def _change_everywhere(self, header: CreateTopicHeader, request: Request) -> bool:
         """Have the home order a cluster-wide change. Return whether nothing is left to do here. Raises `Refused`."""
         change, group = _topic_change(header), self._config.broker_name
-        ordered_ms = None
+        stamp = None
         if header.groups:
             if change.groups is not None and group not in change.groups:
                 raise Refused(ResponseCode.INVALID_PARAMETER, f"groups must include {group}, which gets the request")
             with_charges(self._admission.view.tables, self._change(header, request))  # only to validate
-            ordered_ms = await self._directory.change_topic(change)
+            stamp = await self._directory.change_topic(change)
         tables = self._admission.view.tables
         known, others = tables.topics.get(header.topic.encode()), shares_elsewhere(tables.rows, header.topic)
         if known is None and (header.groups or catalog.CLUSTER_WIDE in request.ext):
             require_one_kind(header.topic, change.wanted, others)
-        if ordered_ms is None:
+        if stamp is None:
             return False
         if known is None and change.groups is None and any(each.keeps_its_groups for each in others.values()):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
                 f"topic {header.topic} is in {', '.join(sorted(others))}, and more replica groups would move its keys",
             )
-        record = tables.rows.get(RECORDS, (catalog.TOPIC, header.topic))
-        is_overtaken = record is not None and record.ordered_ms(group) > ordered_ms
+        is_overtaken = self._record(header.topic).last_order(group) > stamp and not _may_delete(known, header)
         return known is not None and (is_overtaken or self._change(header, request) == [known.op])
 
     @route(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, right=CREATE_TOPICS)
@@ -296,14 +299,7 @@ class TopicAdmin(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         compacted, lite = attributes.get(CLEANUP_POLICY) == COMPACTION, attributes.get(MESSAGE_TYPE) == "LITE"
         is_kept = KEEP_UNTIL_DONE in attributes
-        others = shares_elsewhere(self._state.rows, header.topic).values() if header.groups else ()
-        is_released = any(
-            key in before and before[key] != _edited(before, header.attributes).get(key)
-            for before in (_attributes(known, ""), *(each.attributes for each in others))
-            for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP)
-        )
-        expires = is_released or attributes.get(EXPIRATION, "-1") not in ("-1", "0")
-        if expires or any(limits):
+        if deletes := _may_delete(known, header):
             self._access.require(request, DELETE, header.topic)
         if compacted or lite or is_kept or any(limits):  # validate first: raising the feature level cannot be undone
             self._ops(header, known, "")
@@ -313,11 +309,9 @@ class TopicAdmin(Component):
             await self._peers.raise_level(LEVEL_6, "lite topics")
         if compacted:
             await self._retention.allow_compaction(header.topic)
-        if expires and not self._access.on:
+        if deletes and not self._access.on:
             require_local(request, header.attributes[:100], self._config.admin_allow)
         if any(limits):
-            if not self._access.on:
-                require_local(request, header.attributes[:100], self._config.admin_allow)
             await self._retention.allow(header.topic, limits.age_ms)
             log.info(
                 "setting retention limits for a topic",
@@ -570,13 +564,15 @@ def _topic_change(header: CreateTopicHeader) -> TopicChange:
     )
 
 
+def _may_delete(known: Topic | None, header: CreateTopicHeader) -> bool:
+    before = _attributes(known, "")
+    named = {change.strip()[1:].partition("=")[0] for change in header.attributes.split(",")}
+    return not named.isdisjoint(deleting_attributes(before, _attributes(known, header.attributes)))
+
+
 def _attributes(known: Topic | None, changes: str) -> dict[str, str]:
-    return _edited(known.attributes if known is not None else {}, changes)
-
-
-def _edited(before: Mapping[str, str], changes: str) -> dict[str, str]:
     """Apply `+name=value,-name` changes to a topic's attributes. Raises `Refused` for an unsupported attribute."""
-    attributes = dict(before)
+    attributes = dict(known.attributes) if known is not None else {}
     for change in filter(None, (part.strip() for part in changes.split(","))):
         name, equals, value = change[1:].partition("=")
         if change[0] == "+" and equals and name:

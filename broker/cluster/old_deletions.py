@@ -10,7 +10,7 @@ import trio
 from broker.cluster import shared_groups
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
-from broker.metadata.catalog_versions import VERSIONS
+from broker.metadata.catalog_versions import FORGOTTEN_UNTIL, VERSIONS
 from broker.metadata.change_times import DELETIONS_MAX
 from broker.metadata.ops import LEVEL_4
 from broker.replication.replicator import RaftReplicator
@@ -46,7 +46,10 @@ class OldDeletions(Component):
                     await self._replicator.capacity()
                     deleted_ms, name = heapq.heappop(newest)
                     if self._deleted_ms(name) == deleted_ms:
-                        self._admission.put_ops([VERSIONS.delete((CONSUMER_GROUP, name))])
+                        until_ms = max(deleted_ms, self._admission.view.tables.rows.single(FORGOTTEN_UNTIL) or 0)
+                        self._admission.put_ops(
+                            [VERSIONS.delete((CONSUMER_GROUP, name)), FORGOTTEN_UNTIL.put(until_ms)]
+                        )
                         kept -= 1
             limit = kept + kept // 10
 

@@ -14,7 +14,7 @@ from msgspec import structs
 from broker.cluster.group_settings import check_config, copied_settings, deletion_ops, settings_ops
 from broker.cluster.wire_forms import group_config, group_scalars
 from broker.log.admission import Admission
-from broker.metadata.catalog_versions import VERSIONS, Fields, Version
+from broker.metadata.catalog_versions import FORGOTTEN_UNTIL, VERSIONS, Fields, Version
 from broker.metadata.change_times import configured
 from broker.metadata.groups import KEYS, RETRY_DELAYS, RETRY_LIMIT_SET, SINCE, GroupInfo
 from broker.metadata.ops import Op, TopicDel
@@ -34,6 +34,7 @@ __all__ = [
     "export",
     "generation_of",
     "is_deleted",
+    "is_forgotten",
     "keeps_offsets",
     "local_deletion_ops",
     "tombstone_op",
@@ -112,6 +113,12 @@ def is_deleted(admission: Admission, name: str, age: Age) -> bool:
     """Return whether another replica group's consumer group will be deleted once that learns what this one knows."""
     known = export(admission.view.tables, name)[0]
     return age.generation < known.generation and admission.log_time() - age.idle_ms < known.since_ms
+
+
+def is_forgotten(tables: Tables, name: str, deletion: Version) -> bool:
+    """Return whether a deletion is older than those that are kept, and nothing of its consumer group is left here."""
+    is_old = deletion.since_ms <= (tables.rows.single(FORGOTTEN_UNTIL) or 0)
+    return is_old and tables.groups.get(name) is None and tables.rows.get(VERSIONS, (CONSUMER_GROUP, name)) is None
 
 
 def keeps_offsets(tables: Tables, name: str) -> bool:

@@ -63,6 +63,8 @@ class Adoption:
         (kind, name), admission = record, self._admission
         tables = admission.view.tables
         if kind != ACCOUNT:
+            if part.is_deleted and shared_groups.is_forgotten(tables, name, part.version):
+                return
             shared_groups.adopt(admission, name, part.version, part.fields)
             is_same = shared_groups.export(tables, name)[0].identity == part.version.identity
             ops = copy_charges(tables, name, part.payer) if is_same else []

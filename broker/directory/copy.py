@@ -96,9 +96,9 @@ class Copy:
     def subscriptions_to(self, topic: str) -> list[Name]:
         return self._subscriptions.get(" " + topic)
 
-    def seen_ms(self, record: Record) -> int:
-        """Return the time up to which the orders for a stored record have been carried out."""
-        return max(self.header.time_ms if self.header else 0, record.ordered_ms(self._group))
+    def seen(self, record: Record) -> int:
+        """Return the stamp up to which the orders for a stored record have been carried out."""
+        return max(self.header.stamp if self.header else 0, record.last_order(self._group))
 
     def first_page(self, known: Header | None) -> Page:
         """List the records in which an older copy may differ from this one."""
@@ -187,7 +187,7 @@ class Copy:
             return ()
         tables = self._admission.view.tables
         own = own_share(tables, topic)
-        share = after_orders(own, record, self._group, self.seen_ms(self.get((TOPIC, topic))))
+        share = after_orders(own, record, self._group, self.seen(self.get((TOPIC, topic))))
         if share is None or share == own:
             return ()
         try:

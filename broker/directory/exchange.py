@@ -101,16 +101,17 @@ class Exchange:
         self._is_listed = False
         self._rereads = 0
         """Rises when the home's copy may lack reports that it has read."""
+        self._stalled_at: Header | None = None
+        """The copy as it was when a wait for the home last timed out."""
         self._news = 0
         self._progress = trio.Event()
 
-    async def run(self, *, task_status: trio.TaskStatus[trio.Nursery] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. The nursery that this passes to `started` is for `set_addresses`."""
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self.copy.load()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._compare)
-            nursery.start_soon(self._take_own)
-            task_status.started(nursery)
+        async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self._compare)
+            self._nursery.start_soon(self._take_own)
+            task_status.started()
             await self.until(lambda: self._is_listed and all(each.was_asked for each in self.peers.values()))
             self.has_asked.set()
 
@@ -136,15 +137,20 @@ class Exchange:
                 await self._progress.wait()
         return bool(condition())
 
-    async def from_home(self, condition: Callable[[], object]) -> bool:
-        """Like `until`, but do not wait for a home that has been down for longer than a failover."""
-        deadline = trio.current_time() + HOME_WAIT_S
+    async def from_home(self, condition: Callable[[], object], *, is_needed: bool = False) -> bool:
+        """Like `until`, but do not wait for a home that has been down for longer than a failover.
+
+        One that responds but cannot write is waited for once. Not so for `is_needed`, whose caller fails without it.
+        """
+        is_stalled = not is_needed and self.reports.pending and self._stalled_at == self.copy.header
+        deadline = trio.current_time() + (0 if is_stalled else HOME_WAIT_S)
         while not condition():
             home = self.peers.get(self.copy.header.home) if self.copy.header else None
             since = math.inf if home is None or home.failing_since is None else home.failing_since
             with trio.move_on_at(min(deadline, since + HOME_WAIT_S)) as timeout:
                 await self._progress.wait()
             if timeout.cancelled_caught:
+                self._stalled_at = self.copy.header
                 return bool(condition())
         return True
 
@@ -157,7 +163,7 @@ class Exchange:
             home = self.peers.get(header.home)
             decisions = home.news.decisions if home is not None and home.news is not None else {}
         found = decisions.get(key)
-        return found if found is not None and found.time_ms <= header.time_ms else None
+        return found if found is not None and found.stamp <= header.stamp else None
 
     async def spread(self) -> None:
         """Wait until the running replica groups have this copy."""
@@ -250,19 +256,27 @@ class Exchange:
             self.announce()
 
     async def become_home(self, groups: Mapping[str, Member]) -> None:
-        self._rereads += 1
-        await self.home.begin(groups)
+        """The write runs in a task of its own, because a request's cancellation must not interrupt it."""
+        done = trio.Event()
+
+        async def begin() -> None:
+            self._rereads += 1
+            await self.home.begin(groups)
+            done.set()
+
+        self._nursery.start_soon(begin)
+        await done.wait()
 
     # --- the other replica groups
 
-    def set_addresses(self, nursery: trio.Nursery, addresses: Mapping[str, str]) -> None:
+    def set_addresses(self, addresses: Mapping[str, str]) -> None:
         """Poll these replica groups. One without a known leader keeps its address for as long as that responds."""
         for group in self.peers.keys() - addresses.keys():
             self.peers.pop(group).is_listed = False
         for group, address in addresses.items():
             if group not in self.peers:
                 self.peers[group] = Peer(address)
-                nursery.start_soon(self._follow, group, self.peers[group])
+                self._nursery.start_soon(self._follow, group, self.peers[group])
             peer = self.peers[group]
             if address != peer.address and (address or peer.news is None):
                 peer.address = address

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Collection, Mapping, Sequence
+from typing import Final
 
 from msgspec import structs
 
@@ -20,6 +21,9 @@ from trimq.wire.body.catalog import TOPIC
 __all__ = ["Home"]
 
 log = logging.getLogger(__name__)
+
+TIME_BITS: Final = 44
+"""A stamp has the generation above these, so a successor's orders are later than whatever a former home writes."""
 
 
 class Home:
@@ -57,20 +61,20 @@ class Home:
                 return False
             member = structs.replace(news.member, address=known.groups.get(group, Member()).address)
             header = self._next(structs.replace(known, groups={**known.groups, group: member}))
-            members, now_ms, records = header.members, header.time_ms, dict[Name, Record]()
+            members, stamp, records = header.members, header.stamp, dict[Name, Record]()
 
             def current(name: Name) -> Record:
                 return records[name] if name in records else self._copy.get(name)
 
             for report in news.reports:
-                records[report.name] = after_report(current(report.name), group, report, members, now_ms)
+                records[report.name] = after_report(current(report.name), group, report, members, stamp)
             earlier = self.decisions.get(group, {})
             decisions = {key: earlier[key] for key in news.changes if key in earlier}
             for key, change in news.changes.items():
                 if key not in decisions:
                     name = TOPIC, change.topic
                     try:
-                        records[name] = after_change(current(name), change, members, now_ms)
+                        records[name] = after_change(current(name), change, members, stamp)
                     except Refused as refusal:
                         decisions[key] = Decision(refusal=refusal.remark)
             changed = [(name, record) for name, record in records.items() if record != self._copy.get(name)]
@@ -78,7 +82,7 @@ class Home:
                 await self._copy.write(header, changed)
             else:
                 header = known
-            self.decisions[group] = dict.fromkeys(news.changes, Decision(header.time_ms)) | decisions
+            self.decisions[group] = dict.fromkeys(news.changes, Decision(header.stamp)) | decisions
             return True
 
     async def list_groups(
@@ -119,5 +123,5 @@ class Home:
         if header.epoch != self._epoch:
             self._epoch = f"{self._rng.getrandbits(64):x}"
             header = structs.replace(header, epoch=self._epoch, previous=(header.epoch, header.revision))
-        time_ms = max(header.time_ms + 1, self._admission.log_time())
-        return structs.replace(header, revision=header.revision + 1, time_ms=time_ms)
+        stamp = max(header.stamp + 1, (header.generation << TIME_BITS) + self._admission.log_time())
+        return structs.replace(header, revision=header.revision + 1, stamp=stamp)

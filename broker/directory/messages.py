@@ -22,8 +22,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: Name
     part: Part | None
-    seen_ms: int = 0
-    """It has carried out the orders up to this time."""
+    seen: int = 0
+    """It has carried out the orders up to this `Header.stamp`."""
     is_auto_created: bool = False
     payer: str = ""
     """The account that pays for a topic that was created automatically."""
@@ -49,8 +49,8 @@ class TopicChange(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 class Decision(msgspec.Struct, frozen=True, omit_defaults=True):
     """The home's response to a `TopicChange`."""
 
-    time_ms: int = 0
-    """A copy of this time has the change."""
+    stamp: int = 0
+    """A copy with this stamp has the change."""
     refusal: str = ""
 
 

@@ -81,7 +81,9 @@ class OwnParts:
             return None
         if kind == ACCOUNT:
             return Versioned(*shared_accounts.export(tables, name))
-        return Versioned(*shared_groups.export(tables, name), payer_of_group(tables, name))
+        return Versioned(
+            *shared_groups.export(tables, name), payer_of_group(tables, name), tables.groups.get(name) is None
+        )
 
     def has_record(self, topic: str) -> bool:
         """System, retry and dead-letter topics have none."""
@@ -145,7 +147,7 @@ class Reports:
         return int(number) if token == self._token and number.isdecimal() else 0
 
     def _report(self, name: Name) -> Report:
-        report = Report(name, self._own.get(name), self._copy.seen_ms(self._copy.get(name)))
+        report = Report(name, self._own.get(name), self._copy.seen(self._copy.get(name)))
         topics = self._tables.topics
         if name[0] == TOPIC and name[1] in topics.auto_created and (topic := topics.get(name[1].encode())):
             return structs.replace(report, is_auto_created=True, payer=payer_of_topic(self._tables, topic.tid))
@@ -167,7 +169,7 @@ def _gist(part: Part | None) -> object:
     """Return what must be reported when it changes. Times differ between clocks, and filters change too often."""
     match part:
         case Versioned(version=version):
-            return structs.replace(version, since_ms=0, copied=""), part.fields is None, part.payer
+            return structs.replace(version, since_ms=0, copied=""), part.fields is None, part.payer, part.is_deleted
         case Subscribed(subscription=subscription):
             return part.generation, subscription.start, subscription.readers, subscription.retryTopics
     return part

@@ -15,36 +15,39 @@ from msgspec import structs
 from broker.directory.messages import Report, TopicChange
 from broker.log.requests import Refused
 from broker.metadata.directory import CREATED, Member, Record, Share, auto_queues
+from broker.metadata.retention_limits import limit_attributes
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import op_for, topic_of
+from trimq.message.lite import EXPIRATION
 from trimq.message.permissions import PERM_READ_WRITE
 from trimq.wire.body.catalog import kind_conflict
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["after_change", "after_orders", "after_report", "require_one_kind"]
+__all__ = ["after_change", "after_orders", "after_report", "deleting_attributes", "require_one_kind"]
 
 FIELDS: Final = ("read_queues", "write_queues", "perm", "filter_type", "sys_flag", "order")
 _ATTRIBUTE: Final = "+"
 """Starts the name of an attribute among the ordered fields."""
 
 
-def after_report(record: Record, group: str, report: Report, members: Mapping[str, Member], now_ms: int) -> Record:
+def after_report(record: Record, group: str, report: Report, members: Mapping[str, Member], stamp: int) -> Record:
     """Return a record with a replica group's part. A topic that a send has created spreads as if it had been asked for.
 
     A report that precedes an order is void. The replica group reports again when it has carried that out.
     """
-    if record.ordered_ms(group) > report.seen_ms:
+    if record.last_order(group) > report.seen:
         return record
     if report.is_auto_created and isinstance(report.part, Share) and not record.parts:
         others = {name: member for name, member in members.items() if name != group}
-        record = _auto_created(report.part, others, report.payer, now_ms)
+        record = _auto_created(report.part, others, report.payer, stamp)
     return record.with_part(group, report.part)
 
 
-def after_change(record: Record, change: TopicChange, members: Mapping[str, Member], now_ms: int) -> Record:
+def after_change(record: Record, change: TopicChange, members: Mapping[str, Member], stamp: int) -> Record:
     """Return a topic's record after a cluster-wide change. It is equal if nothing changes. Raises `Refused`."""
     if change.is_auto:
-        return record if record.parts else _auto_created(change.wanted, members, change.payer, now_ms)
+        return record if record.parts else _auto_created(change.wanted, members, change.payer, stamp)
     before = record.shares
     named = [*(FIELDS if change.only is None else change.only)]
     named += [_ATTRIBUTE + key for key in (*change.wanted.attributes, *change.unset)]
@@ -53,12 +56,21 @@ def after_change(record: Record, change: TopicChange, members: Mapping[str, Memb
     for group in [group for group in groups if group in before]:
         shares[group] = _changed(change.topic, before[group], change.wanted, named)
         if shares[group] != before[group]:
-            orders[group] = {**orders.get(group, {}), **dict.fromkeys(named, now_ms)}
-    for group in [group for group in groups if group not in before and change.only is None]:
+            orders[group] = {**orders.get(group, {}), **dict.fromkeys(named, stamp)}
+    # Only a replica group's own request finds out whether a compacted topic has keys, which a new share would move.
+    may_grow = change.only is None and not any(each.is_compacted for each in before.values())
+    for group in [group for group in groups if may_grow and group not in before]:
         require_one_kind(change.topic, change.wanted, shares)
         shares[group] = structs.replace(change.wanted, pins_keys=change.wanted.is_compacted)
-        orders[group] = {CREATED: now_ms}
+        orders[group] = {CREATED: stamp}
     return record if shares == before else Record(shares, orders, change.payer)
+
+
+def deleting_attributes(before: Mapping[str, str], after: Mapping[str, str]) -> set[str]:
+    """Return the attributes by which a change may delete messages: limits, an expiration, and the end of keeping."""
+    released = {key for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP) if key in before and before[key] != after.get(key)}
+    expiring = {EXPIRATION} if after.get(EXPIRATION, "-1") not in ("-1", "0") else set()
+    return released | expiring | limit_attributes(after).keys()
 
 
 def require_one_kind(topic: str, new: Share, others: Mapping[str, Share]) -> None:
@@ -67,9 +79,9 @@ def require_one_kind(topic: str, new: Share, others: Mapping[str, Share]) -> Non
         raise Refused(ResponseCode.INVALID_PARAMETER, problem)
 
 
-def after_orders(own: Share | None, record: Record, group: str, seen_ms: int) -> Share | None:
-    """Return what a replica group's share of a topic becomes by the orders that are later than `seen_ms`."""
-    named = {field for field, time_ms in record.orders.get(group, {}).items() if time_ms > seen_ms}
+def after_orders(own: Share | None, record: Record, group: str, seen: int) -> Share | None:
+    """Return what a replica group's share of a topic becomes by the orders that are later than `seen`."""
+    named = {field for field, stamp in record.orders.get(group, {}).items() if stamp > seen}
     if not named:
         return own
     wanted = record.shares[group]
@@ -97,19 +109,20 @@ def _changed(topic: str, share: Share, wanted: Share, named: Collection[str]) ->
 
 
 def _edited(share: Share, wanted: Share, named: Collection[str]) -> Share:
-    """No order removes queues, which may have unread messages. Each replica group checks that, on its own request."""
-    fields = {field: getattr(wanted, field) for field in FIELDS if field in named}
-    if share.renumbers or fields.get("read_queues", share.read_queues) < share.read_queues:
-        fields |= {"read_queues": share.read_queues, "write_queues": share.write_queues}
-    attributes = {key: value for key, value in share.attributes.items() if _ATTRIBUTE + key not in named}
-    attributes |= {key: value for key, value in wanted.attributes.items() if _ATTRIBUTE + key in named}
-    return structs.replace(share, attributes=attributes, **fields)
+    """No order hides or deletes messages. Each replica group checks such a change, on a request of its own."""
+    edited = structs.replace(share, **{field: getattr(wanted, field) for field in FIELDS if field in named})
+    if share.renumbers or edited.read_queues < max(share.read_queues, edited.write_queues):
+        edited = structs.replace(edited, read_queues=share.read_queues, write_queues=share.write_queues)
+    keys = {key for key in (*share.attributes, *wanted.attributes) if _ATTRIBUTE + key in named}
+    keys -= deleting_attributes(share.attributes, wanted.attributes)
+    attributes = {key: value for key, value in share.attributes.items() if key not in keys}
+    return structs.replace(edited, attributes=attributes | {k: v for k, v in wanted.attributes.items() if k in keys})
 
 
-def _auto_created(wanted: Share, members: Mapping[str, Member], payer: str, now_ms: int) -> Record:
+def _auto_created(wanted: Share, members: Mapping[str, Member], payer: str, stamp: int) -> Record:
     counts = auto_queues(wanted, members)
     shares = {
         group: Share(count, count, PERM_READ_WRITE, sys_flag=wanted.sys_flag, attributes=wanted.attributes)
         for group, count in counts.items()
     }
-    return Record(shares, {group: {CREATED: now_ms} for group in shares}, payer) if shares else Record()
+    return Record(shares, {group: {CREATED: stamp} for group in shares}, payer) if shares else Record()

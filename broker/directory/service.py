@@ -24,7 +24,7 @@ from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.metadata.accounts import Audited
 from broker.metadata.catalog_versions import VERSIONS
-from broker.metadata.directory import HEADER, Member, Name, Versioned
+from broker.metadata.directory import HEADER, UNRECORDED, Member, Name, Versioned
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.row_kinds import OTHER_GROUPS
 from broker.replication.replicator import RaftReplicator
@@ -93,6 +93,10 @@ class Directory(Component):
     async def run_term(self) -> None:
         if self._registration.is_copy:
             return
+        topics = self._state.topics
+        unrecorded = [topics.by_id[tid].name for tid in self._state.rows.keys(UNRECORDED) if tid in topics.by_id]
+        topics.auto_created.update(unrecorded)
+        self._registration.directory_changed(unrecorded)
         await self._may_serve()
         pause_s = FIRST_PAUSE_S
         while not self._takes_part:
@@ -106,10 +110,10 @@ class Directory(Component):
         )
         try:
             async with trio.open_nursery() as nursery:
-                polls = await nursery.start(exchange.run)
+                await nursery.start(exchange.run)
                 self._exchange = exchange
                 self._has_started.set()
-                await self._watch_cluster(exchange, polls)
+                await self._watch_cluster(exchange)
         finally:
             self._exchange, self._has_started = None, trio.Event()
 
@@ -120,14 +124,14 @@ class Directory(Component):
     def _hurry(self) -> None:
         self._is_hurried.set()
 
-    async def _watch_cluster(self, exchange: Exchange, polls: trio.Nursery) -> None:
+    async def _watch_cluster(self, exchange: Exchange) -> None:
         pause_s, member = LONGEST_PAUSE_S, self._own.member()
         while True:
             self._is_hurried = trio.Event()
             if (info := await self._others.cluster()) is not None:
                 self._note(info)
                 known = dict.fromkeys(self._other_groups(), "")
-                exchange.set_addresses(polls, known | self._others.leaders_in(info))
+                exchange.set_addresses(known | self._others.leaders_in(info))
                 await exchange.has_asked.wait()
                 if self._should_become_home(exchange):
                     await exchange.become_home(self._other_groups())
@@ -135,12 +139,21 @@ class Directory(Component):
                 await exchange.home.list_groups(self._listed, set(self._removed), foreign)
             if member != (member := self._own.member()):
                 exchange.announce()
-            topics = self._admission.view.tables.topics
-            topics.auto_created.difference_update([it for it in topics.auto_created if not topics.get(it.encode())])
+            await self._store_auto_created()
             await trio.sleep(FIRST_PAUSE_S)
             with trio.move_on_after(pause_s - FIRST_PAUSE_S):
                 await self._is_hurried.wait()
             pause_s = 2 * FIRST_PAUSE_S if self._is_hurried.is_set() else min(2 * pause_s, LONGEST_PAUSE_S)
+
+    async def _store_auto_created(self) -> None:
+        topics = self._admission.view.tables.topics
+        found = {name: topic.tid for name in topics.auto_created if (topic := topics.get(name.encode()))}
+        topics.auto_created.intersection_update(found)
+        for tid in sorted(set(found.values()) ^ set(self._state.rows.keys(UNRECORDED))):
+            await self._replicator.capacity()
+            topic = self._admission.view.tables.topics.by_id.get(tid)
+            if topic is not None:
+                self._admission.put_ops([UNRECORDED.put(tid, 1) if topic.name in found else UNRECORDED.delete(tid)])
 
     def _note(self, info: ClusterInfo) -> None:
         groups = sorted((info.missing | info.brokerAddrTable).items())
@@ -198,8 +211,8 @@ class Directory(Component):
     async def change_topic(self, change: TopicChange) -> int | None:
         """Have the home make a change, and wait until the running replica groups have carried it out.
 
-        Returns its time, or None if there is no directory. Raises `Refused`. If the home is down, a change that changes
-        nothing succeeds, and an automatic creation returns None.
+        Returns its stamp, or None if there is no directory. Raises `Refused`. If the home is down, a change that
+        changes nothing succeeds, and an automatic creation returns None.
         """
         if not self._own.has_record(change.topic) or (exchange := await self.current()) is None:
             return None
@@ -209,7 +222,7 @@ class Directory(Component):
         exchange.announce()
         try:
             with outside_pool():
-                await exchange.from_home(lambda: exchange.decision(key))
+                await exchange.from_home(lambda: exchange.decision(key), is_needed=not change.is_auto)
         finally:
             del exchange.changes[key]
         if (decision := exchange.decision(key)) is None:
@@ -217,17 +230,17 @@ class Directory(Component):
         if decision.refusal:
             raise Refused(ResponseCode.INVALID_PARAMETER, decision.refusal)
         await exchange.spread()
-        return decision.time_ms
+        return decision.stamp
 
     def _without_home(self, exchange: Exchange, change: TopicChange) -> int:
         header, record = exchange.copy.header, exchange.copy.get((TOPIC, change.topic))
         assert header is not None
         if after_change(record, change, header.members, 0) == record:
-            return header.time_ms
+            return header.stamp
         raise Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
-            f"a cluster-wide change of topic {change.topic} needs {header.home}, the home of the directory, which does "
-            "not respond: start it, or make another replica group the home with trimq broker home",
+            f"a cluster-wide change of topic {change.topic} needs {header.home}, the home of the directory, which is "
+            "down or cannot write: repair it, or make another replica group the home with trimq broker home",
             Reason.HOME_IS_DOWN.ext,
         )
 

@@ -38,8 +38,8 @@ class Watcher:
         state.on_topics.append(self._topics_changed)
         state.on_group_put.append(self._group_put)
         state.on_deleted.append(self._deleted)
-        state.on_row_put.setdefault(VERSIONS.name, []).append(self._version_put)
-        state.on_row_put.setdefault(SUBSCRIPTIONS.name, []).append(self._subscribed)
+        state.on_row_changed.setdefault(VERSIONS.name, []).append(self._version_changed)
+        state.on_row_changed.setdefault(SUBSCRIPTIONS.name, []).append(self._subscribed)
 
     def start(self, copy: Copy) -> None:
         self._copy, self._topic_changes = copy, self._state.topics.changes
@@ -93,11 +93,13 @@ class Watcher:
     def _group_changed(self, name: str) -> None:
         if self._copy is None:
             return
+        if self._state.rows.get(VERSIONS, (CONSUMER_GROUP, name)) is not None:
+            self.add_later((CONSUMER_GROUP, name))
         group = self._state.groups.get(name)
         own = self._state.tables.subscriptions.topics(group.gid) if group is not None else []
         self.add([(BINDING, name), *self._copy.subscriptions_of(name), *((SUBSCRIPTION, f"{name} {it}") for it in own)])
 
-    def _version_put(self, key: Key) -> None:
+    def _version_changed(self, key: Key) -> None:
         if self._copy is None:
             return
         kind, name = VERSIONS.decode_key(key)

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from broker.metadata.rows import Part, RowKind, packed
+from broker.metadata.rows import NUMBER, Part, RowKind, SingleRow, packed
 
-__all__ = ["VERSIONS", "Fields", "Version", "changed_fields", "digest_of"]
+__all__ = ["FORGOTTEN_UNTIL", "VERSIONS", "Fields", "Version", "changed_fields", "digest_of"]
 
 Fields: TypeAlias = Mapping[str, int | str]
 """An object's values by field. A field that is not set is absent."""
@@ -100,3 +100,5 @@ def digest_of(value: int | str | None) -> str:
 
 VERSIONS: Final = RowKind[tuple[str, str], Version]("version", (Part.TEXT, Part.TEXT), packed(Version), separator=":")
 """By the kind of catalog entry and its name. Earlier releases store these rows, and their changes count as local."""
+FORGOTTEN_UNTIL: Final = SingleRow("forgotten versions", "until", NUMBER)
+"""The time of the newest deletion of a consumer group whose version is no longer kept."""

@@ -14,8 +14,8 @@ from msgspec import structs
 
 from broker.metadata.catalog_versions import Fields, Version
 from broker.metadata.ops import TopicPut
+from broker.metadata.rows import NUMBER, RowKind, Rows, SingleRow, packed
 from broker.metadata.rows import Part as KeyPart
-from broker.metadata.rows import RowKind, Rows, SingleRow, packed
 from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.catalog import TOPIC, topic_kind
 from trimq.wire.body.subscriptions import SubscriptionRecord
@@ -27,6 +27,7 @@ __all__ = [
     "HEADER",
     "OWNER",
     "RECORDS",
+    "UNRECORDED",
     "Bound",
     "Header",
     "Member",
@@ -73,8 +74,8 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     previous: tuple[str, int] = ("", 0)
     """The epoch and the revision that this epoch continues."""
     revision: int = 0
-    time_ms: int = 0
-    """Rises with every revision."""
+    stamp: int = 0
+    """Rises with every revision. It has the generation in its high bits, and the home's time in the others."""
     groups: Mapping[str, Member] = msgspec.field(default_factory=dict)
 
     @property
@@ -87,7 +88,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def _rank(self) -> tuple[int, int, str, int, str]:
-        return self.generation, -self.since_ms, self.home, self.time_ms, self.epoch
+        return self.generation, -self.since_ms, self.home, self.stamp, self.epoch
 
     def continues(self, other: Header) -> bool:
         """Return whether this copy is known to have every change that an older one has."""
@@ -139,6 +140,8 @@ class Versioned(msgspec.Struct, frozen=True, omit_defaults=True, tag="versioned"
     fields: Fields | None = None
     payer: str = ""
     """The account for whose quota a consumer group counts."""
+    is_deleted: bool = False
+    """Whether the version is all that is left of a consumer group."""
 
 
 class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True, tag="subscribed"):
@@ -167,7 +170,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
     parts: Mapping[str, Part] = msgspec.field(default_factory=dict)
     orders: Mapping[str, Mapping[str, int]] = msgspec.field(default_factory=dict)
-    """For a topic: replica group → field of its share → the `Header.time_ms` at which the home last set that."""
+    """For a topic: replica group → field of its share → the `Header.stamp` at which the home last set that."""
     payer: str = ""
     """The account that pays for the queues of the last order."""
 
@@ -175,8 +178,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     def shares(self) -> dict[str, Share]:
         return {group: part for group, part in self.parts.items() if isinstance(part, Share)}
 
-    def ordered_ms(self, group: str) -> int:
-        """Return the time of the last order to a replica group, or 0."""
+    def last_order(self, group: str) -> int:
+        """Return the stamp of the last order to a replica group, or 0."""
         return max(self.orders.get(group, {}).values(), default=0)
 
     def with_part(self, group: str, part: Part | None) -> Record:
@@ -189,6 +192,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
 RECORDS: Final = RowKind[Name, Record]("directory", (KeyPart.TEXT, KeyPart.TEXT), packed(Record), separator=":")
 HEADER: Final = SingleRow("directory header", "header", packed(Header))
+UNRECORDED: Final = RowKind[int, int]("unrecorded topic", (KeyPart.TOPIC,), NUMBER)
+"""The topics of `Topics.auto_created` that the home is slow to record, for the next leader."""
 OWNER: Final = SingleRow("directory header", "owner", packed(str))
 """The name of the replica group whose copy this is."""
 

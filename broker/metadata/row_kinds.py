@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import cbor2
 
-from broker.metadata.catalog_versions import VERSIONS
+from broker.metadata.catalog_versions import FORGOTTEN_UNTIL, VERSIONS
 from broker.metadata.charges import CHARGES
-from broker.metadata.directory import HEADER, OWNER, RECORDS, Share
+from broker.metadata.directory import HEADER, OWNER, RECORDS, UNRECORDED, Share
 from broker.metadata.holds import HOLDS
 from broker.metadata.idempotency import KEY_TIME, KEYS, KEYS_ADOPTED, PLACEMENTS
 from broker.metadata.ops import Scalar
@@ -263,6 +263,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     SKIPS,
     SUBSCRIPTIONS,
     TRIMMED,
+    UNRECORDED,
     VERSIONS,
     WRITABLE_UNTIL,
 )
@@ -270,6 +271,7 @@ SINGLE_ROWS: Final = (
     CATALOG_STATE,
     CLOCK_SHIFT,
     DELETED_TASKS,
+    FORGOTTEN_UNTIL,
     DELETED_TOPICS,
     DOUBTED_FOR,
     EPOCHS,

@@ -106,7 +106,7 @@ class GroupState:
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
         self.on_accounts: list[Callable[[], None]] = []
-        self.on_row_put: dict[str, list[Callable[[int | str], None]]] = {}
+        self.on_row_changed: dict[str, list[Callable[[int | str], None]]] = {}
         """By the name of a kind of row. Called with the stored key."""
         self.on_restored: list[Callable[[], None]] = []
 
@@ -302,8 +302,8 @@ class GroupState:
             self._once(self.on_settings)
         elif isinstance(op, _ACCOUNT_OPS):
             self._once(self.on_accounts)
-        elif isinstance(op, ops.ProgressPut):
-            self._callbacks.extend(partial(callback, op.key) for callback in self.on_row_put.get(op.kind, ()))
+        elif isinstance(op, ops.ProgressPut | ops.ProgressDel):
+            self._callbacks.extend(partial(callback, op.key) for callback in self.on_row_changed.get(op.kind, ()))
         elif isinstance(op, ops.MembersPut):
             self._callbacks.extend(partial(callback, op.gid) for callback in self.on_members)
 

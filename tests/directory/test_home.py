@@ -82,3 +82,61 @@ def test_a_topic_is_created_during_the_failover_of_the_home():
             assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
 
     run(scenario, "raft")
+
+
+def test_a_former_home_that_starts_first_still_follows_the_orders_of_its_successor():
+    async def scenario(cluster):
+        await Outage(A).begin(cluster)
+        async with cluster.sim.client() as mq:
+            await mq.admin.move_home(B)
+            await mq.admin.create_topic("orders", queues=2)
+            for group in B, C:
+                await Outage(group).begin(cluster)
+            await cluster.machines[A][0].start()
+            await trio.sleep(5)
+            await mq.admin.put_topic("own", read_queues=1, write_queues=1, broker=A)
+            for group in B, C:
+                await cluster.machines[group][0].start()
+            await trio.sleep(10)
+            assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
+
+    run(scenario)
+
+
+def test_the_keys_of_a_topic_that_the_home_has_not_recorded_outlast_a_restart():
+    async def scenario(cluster):
+        async def key_map():
+            async with cluster.sim.client() as mq:
+                return (await mq.instance.namesrv.route("orders")).keys.shares
+
+        outage = Outage(A)
+        await outage.begin(cluster)
+        async with cluster.sim.client() as mq:
+            await mq.send("orders", "text")
+        before = await key_map()
+        await trio.sleep(3)
+        for group in B, C:
+            await cluster.machines[group][0].kill()
+            await cluster.machines[group][0].start()
+        await trio.sleep(5)
+        assert await key_map() == before
+        await outage.end(cluster)
+        assert await key_map() == before
+        assert sorted(before) == [A, B, C]
+
+    run(scenario)
+
+
+def test_a_home_that_cannot_write_delays_one_first_send_and_is_reported():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("first", groups=[B])
+            with cluster.leader(A).slow_syncs(60):
+                await mq.admin.put_topic("own", read_queues=1, write_queues=1, broker=B)
+                began = trio.current_time()
+                await mq.admin.put_topic("other", read_queues=1, write_queues=1, broker=B)
+                assert trio.current_time() - began < 1
+                (problem,) = await problems(mq)
+                assert f"{A} does not record the changes of {B}" in problem
+
+    run(scenario)

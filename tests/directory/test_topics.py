@@ -6,8 +6,9 @@ import pytest
 import trio
 
 from tests.directory.senders import SENDERS
-from tests.directory.site import GROUPS, OUTAGES, A, run, succeeded
+from tests.directory.site import GROUPS, OUTAGES, A, B, C, run, succeeded
 from trimq.admin.new_topic import new_topic
+from trimq.admin.session import ChangeFailed
 from trimq.errors import NoRoute
 
 SETTLE_S = 15
@@ -51,6 +52,7 @@ CREATIONS = {
 CHANGES = {
     "add_queues": partial(by_admin, lambda admin, topic: admin.update_topic(topic, queues=6)),
     "set_retention": partial(by_admin, lambda admin, topic: admin.set_retention(topic, age="1h")),
+    "set_attribute": partial(by_admin, lambda admin, topic: admin.update_topic(topic, attributes="+order.strict=true")),
     "create_again": partial(by_admin, lambda admin, topic: admin.create_topic(topic, queues=6)),
     "delete": partial(by_admin, lambda admin, topic: admin.delete_topic(topic)),
 }
@@ -135,3 +137,43 @@ def test_a_use_that_races_a_creation_leaves_one_kind(tmp_path):
         return wrong
 
     assert not run(scenario)
+
+
+def test_a_limit_applies_only_where_its_request_arrives():
+    async def scenario(cluster):
+        outage = OUTAGES["the last group is down"]
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("orders")
+            await outage.begin(cluster)
+            with pytest.raises(ChangeFailed, match=C):
+                await mq.admin.update_topic("orders", attributes="+reserve.time=60")
+            await outage.end(cluster)
+            assert [group for group, share in (await shares(mq, "orders")).items() if share[1:]] == [A, B]
+
+    run(scenario)
+
+
+def test_a_compacted_topic_with_keys_gets_no_more_replica_groups():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("prices", queues=4, groups=[A], compacted=True)
+            await mq.send("prices", "1", keys=["tea"])
+            with pytest.raises(ChangeFailed, match="must stay in their queues"):
+                await mq.admin.put_topic(
+                    "prices", read_queues=4, write_queues=4, attributes="+cleanup.policy=COMPACTION"
+                )
+            assert list(await shares(mq, "prices")) == [A]
+
+    run(scenario)
+
+
+def test_a_topic_is_created_while_a_replica_group_is_frozen():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            cluster.leader(B).pause()
+            await mq.admin.create_topic("orders")
+            cluster.machines[B][0].resume()
+            await trio.sleep(SETTLE_S)
+            assert tuple(await shares(mq, "orders")) == GROUPS
+
+    run(scenario)

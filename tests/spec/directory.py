@@ -47,7 +47,7 @@ class History:
         self.cluster, self.machines = cluster, cluster.sim.nodes
         await cluster.add()
         await trio.sleep(3)
-        changes = self.create, self.create, self.add_queues, self.send, self.send, self.delete
+        changes = self.create, self.create, self.add_queues, self.send, self.send, self.delete, self.resize
         for _ in range(self.steps):
             draw, machine = self.rng.random(), self.rng.choice(self.machines)
             if draw < 0.08:
@@ -80,6 +80,7 @@ class History:
                     witnesses.discard(machine)
             self.note("returned", machine.group)
             await machine.boot()
+            await self.change_alone(machine)
             await trio.sleep(self.rng.choice((0, 3)))
         elif draw < 0.3:
             self.note("cut off", machine.group)
@@ -89,6 +90,20 @@ class History:
             self.note("down", machine.group)
             await machine.kill()
             self.copies.setdefault(machine, machine.copy())
+
+    async def change_alone(self, machine: Machine) -> None:
+        """A former home may record this before it hears of its successor."""
+        async with self.cluster.connect(timeout=3) as mq:
+            with suppress(TrimqError):
+                await mq.admin.put_topic(f"own-{len(self.log)}", read_queues=1, write_queues=1, broker=machine.group)
+
+    async def resize(self, mq, topic: str) -> None:
+        """Give the replica groups different numbers of queues, and then a number of write queues that not all have."""
+        self.queues.pop(topic, None)
+        self.note("resize", topic)
+        count = 8 + len(self.log)
+        await mq.admin.update_topic(topic, queues=count, broker=self.rng.choice(self.machines).group)
+        await mq.admin.update_topic(topic, write_queues=count)
 
     async def move_home(self, mq, machine: Machine) -> None:
         consulted = {machine} if machine in self.cut_off else self.reachable()
@@ -165,6 +180,7 @@ class History:
 
     async def check_route_and_messages(self, mq, topic: str) -> None:
         shares = {each.group: share for each in self.machines if (share := own_share(each.state.tables, topic))}
+        assert all(each.write_queues <= each.read_queues for each in shares.values()), f"{topic} hides messages"
         route = await mq.instance.namesrv.route(topic)
         routed = dict(route.keys.shares) if route else {}
         assert routed == {group: each.write_queues for group, each in shares.items()}, f"{topic} is routed {routed}"

@@ -202,6 +202,7 @@ def test_only_the_last_tombstones_of_groups_are_kept(monkeypatch):
         await trio.sleep(old_deletions.SWEEP_S + AGREE_S)
         for machine in (a, b):
             assert {name for _, name in machine.state.rows.all(old_deletions.VERSIONS)} == {"kept", "y", "z"}
+            assert {name for _, name in machine.state.rows.keys(copy.RECORDS)} == {"kept", "y", "z"}
 
     in_cluster(scenario)()
 

@@ -51,3 +51,9 @@ def _problems(before: dict[str, DirectoryStatus | None], now: dict[str, Director
         )
     elif behind := [name for name, copy in copies.items() if copy.revision < (before[home] or copy).revision]:
         yield Finding(f"the directory of {', '.join(behind)} is out of date", revisions, reach)
+    elif waiting := [name for name, copy in copies.items() if copy.unreported and copy == (before[name] or copy)]:
+        yield Finding(
+            f"the directory's home {home} does not record the changes of {', '.join(waiting)}",
+            revisions,
+            f"check that {home} can write and reach the others, or move the home with trimq broker home",
+        )

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from trimq.admin.base import AdminBase
 from trimq.admin.session import Changes, Outcome, Session, all_groups, in_parallel, leader_of, leaders, optional, strict
 from trimq.admin.strict_order import check_keys_may_move
+from trimq.client.connection import ATTEMPT_S
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
-from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.errors import BadRequest, Disconnected, NoRoute, TrimqError
 from trimq.message.keys import COMPACTED_FLAG, STRICT_FLAG
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic, reply_topic
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
@@ -279,15 +280,21 @@ class TopicAdmin(AdminBase):
             await self._check_one_kind(name, attributes, [group for group in holders if group not in chosen])
         ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
         # A replica group that has the topic refuses another kind before any other gets it.
+        recorded: list[str] = []
         for group in sorted(chosen, key=lambda group: group not in holders):
-            await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
+            create = partial(self._routed.request, group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
+            if group in recorded and group not in holders:  # if it has stopped responding, it gets the topic later
+                with anyio.move_on_after(ATTEMPT_S), suppress(Disconnected):
+                    await create()
+            else:
+                recorded = (await create()).ext.get("recorded", "").split(",")
         return Topic(name, dict.fromkeys(chosen, queues))
 
     async def _check_keys_may_move(self, name: str, shares: Mapping[str, int]) -> None:
         await check_keys_may_move(self._instance, name, shares, self.topic_readers)
 
     async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
-        """Raise `BadRequest` if the topic has another kind in these replica groups. Brokers miss a plain one."""
+        """Raise `BadRequest` if the topic has another kind in these replica groups, which may keep no directory."""
         wanted = {key: value for key, value in attributes.items() if value}
         kinds: dict[str, str] = {}
         for group in others:

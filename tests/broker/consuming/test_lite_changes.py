@@ -49,7 +49,7 @@ class Chats:
 
     async def first_slice(self):
         applied = trio.Event()
-        self.replica.state.on_row_put[LITE_SUBSCRIPTIONS.name] = [lambda _: applied.set()]
+        self.replica.state.on_row_changed[LITE_SUBSCRIPTIONS.name] = [lambda _: applied.set()]
         await applied.wait()
 
 
