@@ -55,8 +55,10 @@ class Peer:
     is_denied: bool = False
     problem: str = ""
     """Why it cannot be read, if that has lasted for longer than a failover."""
-    waiting: trio.CancelScope = field(default_factory=trio.CancelScope)
+    asking: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancelled when its address changes."""
+    pausing: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Cancelled when another attempt is likely to succeed."""
     is_listed: bool = True
 
     @property
@@ -280,7 +282,8 @@ class Exchange:
             peer = self.peers[group]
             if address != peer.address and (address or peer.news is None):
                 peer.address = address
-                peer.waiting.cancel()
+                peer.asking.cancel()
+                peer.pausing.cancel()
         self._is_listed = True
         self._notify()
 
@@ -303,13 +306,13 @@ class Exchange:
                     continue
                 self._failed(group, peer, None)
             poll = structs.replace(poll, seen="")
-            with trio.move_on_after(pause_s) as peer.waiting:
+            with trio.move_on_after(pause_s) as peer.pausing:
                 await trio.sleep_forever()
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     async def _ask(self, peer: Peer, poll: Poll) -> News | None:
         while peer.address:
-            with trio.CancelScope() as peer.waiting:
+            with trio.CancelScope() as peer.asking:
                 return await self._links.ask(peer.address, poll)
         raise Disconnected("it has no leader")
 

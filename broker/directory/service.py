@@ -306,7 +306,7 @@ class Directory(Component):
         if not poll.seen:
             self._hurry()
             if (peer := exchange.peers.get(poll.group)) is not None and not peer.is_denied:
-                peer.waiting.cancel()
+                peer.pausing.cancel()
 
     def _accounts(self, poll: Poll) -> News:
         names = sorted(name for name in self._state.rows.keys(VERSIONS) if name[0] == ACCOUNT)

@@ -21,8 +21,8 @@ from trimq.wire.body.catalog import CONSUMER_GROUP, SUBSCRIPTION, TOPIC
 
 __all__ = ["Watcher"]
 
-DELAY_S: Final = 1.0
-"""The time that a tool gets to change an account or a consumer group in the other replica groups itself."""
+DELAY_S: Final = 5.0
+"""The time that a tool, or its retry, gets to change an account or a consumer group in the other replica groups."""
 
 
 class Watcher:

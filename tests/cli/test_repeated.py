@@ -102,6 +102,8 @@ class Case:
     """Whether it must fail for a name that exists nowhere."""
     takes_name: bool = False
     """Whether it must fail for a name that exists everywhere."""
+    is_atomic: bool = False
+    """Whether its first write takes effect everywhere, so that there is nothing to repeat."""
 
 
 CASES = {
@@ -123,10 +125,10 @@ CASES = {
         Case(account, "account delete {name} --yes", needs_name=True),
     ],
     "topics and savepoints": [
-        Case(nothing, "topic create {name} -q 2 --priority --age 2d", takes_name=True),
-        Case(nothing, "topic create {name} -q 2 --compacted"),
+        Case(nothing, "topic create {name} -q 2 --priority --age 2d", takes_name=True, is_atomic=True),
+        Case(nothing, "topic create {name} -q 2 --compacted", is_atomic=True),
         Case(nothing, "admin updateTopic -t {name}"),
-        Case(nothing, lambda admin, name: admin.create_topic(name, lite=True)),
+        Case(nothing, lambda admin, name: admin.create_topic(name, lite=True), is_atomic=True),
         Case(nothing, "topic spread {name} -q 2 --yes"),
         Case(topic, "topic update {name} -q 3", needs_name=True),
         Case(topic, "topic retention {name} --age off --yes", needs_name=True),
@@ -216,9 +218,11 @@ async def test_an_interrupted_change_can_be_repeated(
                 for done in range(1, writes):
                     await case.setup(admin, name := next(names))
                     outage.after(done)
-                    assert not await succeeds(site, admin, case.change, name, tmp_path), case.change
+                    assert not await succeeds(site, admin, case.change, name, tmp_path) or case.is_atomic, case.change
                     outage.after(None)
-                    if not await succeeds(site, admin, case.change, name, tmp_path):
+                    if case.is_atomic:
+                        assert await state_of(admin, name) == expected, case.change
+                    elif not await succeeds(site, admin, case.change, name, tmp_path):
                         wrong.append(f"{case.change}: fails after {done} writes")
                     elif (found := await state_of(admin, name)) != expected:
                         wrong.append(f"{case.change}: after {done} writes gives {found}, not {expected}")
@@ -410,12 +414,14 @@ async def test_a_rotation_that_is_repeated_during_a_failover_keeps_the_secret_in
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.add_accounts()
         outage.after(1)
-        assert (await site.run("account rotate idle")).exit_code == 1
+        result = await site.run("account rotate idle --json")
+        assert (result.exit_code, "--secret" in result.stderr) == (1, True)
         outage.after(None)
         await (await site.a.ready()).kill()
-        if (await site.run("account rotate idle")).exit_code:
+        repeat = f"account rotate idle --secret {json.loads(result.stdout)['secret']}"
+        if (await site.run(repeat)).exit_code:
             await trio.sleep(10)
-            await site.succeed("account rotate idle")
+            await site.succeed(repeat)
         async with site.connect() as mq:
             assert [(await secrets_of(mq.admin, "idle", broker))[1] for broker in GROUPS] == ["secret-of-idle"] * 2
 

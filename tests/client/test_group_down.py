@@ -14,7 +14,7 @@ from tests.spec.deployment import simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
 from trimq import DeadLetter, Message, Queue, Start, outbox
 from trimq.admin.placement import Placement
-from trimq.errors import NoRoute, TrimqError
+from trimq.errors import NoRoute, NotStored, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.message.keys import KEYED_S, pick_by_key
 from trimq.message.names import LOGICAL_GROUP
@@ -219,7 +219,7 @@ async def test_no_use_creates_such_a_topic_even_if_it_was_read_only(sim, use):
 
 
 @two_groups
-async def test_such_a_topic_is_created_elsewhere_after_a_minute(sim):
+async def test_such_a_topic_is_not_created_elsewhere_after_a_minute(sim):
     async with sim.client() as mq:
         await mq.admin.create_topic("t", queues=2, groups=[B])
         await trio.sleep(0.5)
@@ -229,14 +229,15 @@ async def test_such_a_topic_is_created_elsewhere_after_a_minute(sim):
             await mq.send("t", "x")
         assert (await mq.send("another", "x")).queue.group == A
         await trio.sleep(KEYED_S)
-        assert (await mq.send("t", "x")).queue.group == A
+        with pytest.raises(NoRoute, match="'t' is stored in replica group broker-b"):
+            await mq.send("t", "x")
 
 
 @two_groups
-async def test_a_replica_group_with_unknown_queues_holds_up_keys_for_a_minute(sim):
+async def test_a_replica_group_that_the_name_server_has_never_seen_holds_up_its_keys_for_a_minute(sim):
     await forget_a_replica_group(sim)
     async with sim.client() as mq:
-        with pytest.raises(NoRoute, match="broker-b has had no leader since the name server started"):
+        with pytest.raises(NotStored, match="t@broker-b"):
             await mq.send("t", "x", order_key="k")
         await trio.sleep(KEYED_S)
         assert (await mq.send("t", "x", order_key="k")).queue.group == A

@@ -203,9 +203,6 @@ def test_keys_do_not_wait_for_a_replica_group_that_no_longer_has_the_topic(kind)
                 await send("0")
             await mq.admin.create_topic("t", queues=2, groups=[B])
             await trio.sleep(1)
-            if kind == "atomic":  # it is not placed again, but the next one uses the new route
-                with pytest.raises(NoRoute):
-                    await send("0")
             for key in "01234567":
                 await send(key)
         assert await stored(mq) == list("01234567")

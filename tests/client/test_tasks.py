@@ -242,23 +242,26 @@ def reporting(cluster, runs=(), **options):
     return app
 
 
-def test_a_setup_that_an_outage_has_delayed_changes_no_schedule(caplog):
-    @in_cluster()
+@pytest.mark.parametrize("level", [7, 8])
+def test_a_worker_that_an_outage_has_delayed_decides_only_with_a_claim(caplog, level):
+    @in_cluster(max_feature_level=level)
     async def check(cluster, mq):
         async with reporting(cluster, cron="0 4 * * *").open():
-            (newest,) = await mq.admin.schedules("report")
-        for old in {}, {"cron": "0 3 * * *"}:
-            await restart_with(cluster.sim, *{"broker-a", "broker-b"} - {newest.group})
+            (first,) = await mq.admin.schedules("report")
+        for declared in {"cron": "0 3 * * *"}, {}:
+            (before,) = await mq.admin.schedules("report")
+            await restart_with(cluster.sim, *{"broker-a", "broker-b"} - {before.group})
             await trio.sleep(5)
-            async with reporting(cluster, **old).open():
+            async with reporting(cluster, **declared).open():
                 await restart_with(cluster.sim, "broker-a", "broker-b")
                 await trio.sleep(15)
-            assert await mq.admin.schedules("report") == [newest]
+            crons = [each.cron for each in await mq.admin.schedules("report")]
+            assert crons == ([*declared.values()] if level == 8 else [first.cron])
         async with reporting(cluster).open():
             assert await mq.admin.schedules("report") == []
 
     check()
-    assert caplog.text.count("restart a worker") == 2
+    assert caplog.text.count("restart a worker") == (0 if level == 8 else 2)
 
 
 @in_cluster(groups=1)

@@ -75,7 +75,7 @@ async def test_a_message_group_has_one_queue_whichever_replica_group_is_called(s
             await send(sim, B, (key, "3"), (key, "4"))  # a retry through the other replica group, and one more
         queues = {key: (await mq.send("T", "5", order_key=key)).queue for key in KEYS}
         assert await stored(mq) == {key: [(queues[key], body) for body in "12345"] for key in KEYS}
-        assert len({queue.group for queue in queues.values()}) == (2 if created else 1)
+        assert len({queue.group for queue in queues.values()}) == 2
 
 
 async def statuses(producer: Consumer, key: str, bodies: list[str]) -> list[int]:

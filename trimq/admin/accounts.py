@@ -125,7 +125,7 @@ class AccountChange:
 
 
 class RotationUnconfirmed(ChangeFailed):
-    """Every replica group may have the new secret. Repeat with `secret`, since another would revoke the old one."""
+    """Every replica group may get the new secret. Repeat with `secret`, since another would revoke the old one."""
 
     def __init__(self, outcomes: Sequence[Outcome], secret: str) -> None:
         super().__init__(outcomes)
@@ -303,7 +303,7 @@ class AccountAdmin(AdminBase):
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
 
         A call that was cancelled may have completed, so pass `secret` if you cancel and repeat calls.
-        Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
+        Raises `RotationUnconfirmed` if only some replica groups may have the secret, since the others then get it too.
         """
         targets = await self._selected(None, None)
         users = await _users(self.session, name, targets)
@@ -330,9 +330,10 @@ class AccountAdmin(AdminBase):
             await self._in_turn(rotate, targets, stop_early=True, new_secret=True)
         except ChangeFailed as error:
             last, *untried = (outcome.broker for outcome in error.outcomes if outcome.error is not None)
-            if untried or not may_be_applied(error.cause):
+            is_unknown = may_be_applied(error.cause)
+            if not is_unknown and all(outcome.error is not None for outcome in error.outcomes):
                 raise
-            if not await self._has_added(last, name, chosen):
+            if untried or not (is_unknown and await self._has_added(last, name, chosen)):
                 raise RotationUnconfirmed(error.outcomes, chosen) from error.cause
         return chosen
 

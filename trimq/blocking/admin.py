@@ -1077,7 +1077,7 @@ class Admin:
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
 
         A call that was cancelled may have completed, so pass `secret` if you cancel and repeat calls.
-        Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
+        Raises `RotationUnconfirmed` if only some replica groups may have the secret, since the others then get it too.
         """
         return self._portal.call(partial(self._inner.rotate_secret, name, secret), timeout)
 

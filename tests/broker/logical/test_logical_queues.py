@@ -377,7 +377,7 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
     ]
     catalog: list[str] = []
     assert await drain.close(preview=False, handed_over=catalog.extend) == steps
-    assert catalog == [f"{C}: receives subscription G on T"]
+    assert catalog == [], "the directory has passed on the subscription"
     assert [queue.group for queue in (await site.mq.admin.route("PLAIN")).write_queues] == [B]
     await site.send([3])
     assert await drain.left(release=True) == [
