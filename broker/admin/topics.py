@@ -26,13 +26,13 @@ from broker.directory.service import Directory
 from broker.hooks import Component
 from broker.log.charging import paying_account, with_charges
 from broker.log.metadata_ops import create_topic
-from broker.metadata.directory import RECORDS, Record, Share, shares_elsewhere
+from broker.metadata.directory import HEADER, RECORDS, Record, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
 from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits, without_limits
 from broker.metadata.retry_topics import deletions_with_topic
 from broker.metadata.topic_rules import Use, conflict
-from broker.metadata.topics import MESSAGE_TYPE, Topic
+from broker.metadata.topics import MESSAGE_TYPE, Origin, Topic
 from broker.peers import Peers
 from broker.server.request import Refused, Request, require_local
 from broker.server.routes import Needs, route
@@ -168,13 +168,19 @@ class TopicAdmin(Component):
             await self._check_hides_nothing(request, header)
             await self._check_moves_no_keys(header)
             if not await self._change_everywhere(header, request):
-                await self._admission.apply(self._change(header, request))
+                ops = self._change(header, request)
+                if header.groups == "*" and self._is_unrecorded(header.topic):
+                    self._state.topics.spreading[header.topic] = Origin.TOOL
+                await self._admission.apply(ops)
         await self._publish([header.topic])
         holders = ",".join(sorted(self._record(header.topic).shares)) if header.groups else ""
         return request.success({"recorded": holders} if holders else {})
 
     def _record(self, topic: str) -> Record:
         return self._state.rows.get(RECORDS, (catalog.TOPIC, topic)) or Record()
+
+    def _is_unrecorded(self, topic: str) -> bool:
+        return self._state.rows.single(HEADER) is not None and not self._record(topic).parts
 
     async def _publish(self, topics: Iterable[str]) -> None:
         """Wait briefly until the name servers and the running replica groups know of a change."""

@@ -12,7 +12,7 @@ from msgspec import Raw, structs
 from broker.cluster.wire_forms import topic_config
 from broker.config import BrokerConfig
 from broker.log.metadata_ops import TEMPLATE_TOPIC
-from broker.metadata.directory import HEADER, RECORDS, Member, Share, auto_queues
+from broker.metadata.directory import HEADER, RECORDS, Member, Share, first_shares
 from broker.metadata.ops import TopicPut
 from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic, topic_of
@@ -88,16 +88,15 @@ class AdvertisedTopics:
         return structs.replace(topic_config(info), perm=perm, topicSysFlag=flags, keyMap=keys)
 
     def _key_map(self, topic: Topic) -> dict[str, int]:
-        """Return the directory's key map. For a topic that a send has just created, it is what the home will record."""
+        """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
         rows = self._state.rows
         if topic.renumbers or (header := rows.single(HEADER)) is None:
             return {}
         members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
-        if record is None and topic.name in self._state.topics.auto_created:
-            return auto_queues(
-                Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes), members
-            )
         shares = record.shares if record is not None else {}
+        if record is None and (origin := self._state.topics.spreading.get(topic.name)):
+            own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
+            shares = first_shares(own, origin, members)
         return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
 
     def table(self) -> Iterator[RoutePage]:

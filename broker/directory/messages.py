@@ -9,6 +9,7 @@ import msgspec
 from msgspec import structs
 
 from broker.metadata.directory import Header, Member, Name, Part, Record, Share, Subscribed, Versioned
+from broker.metadata.topics import Origin
 
 __all__ = ["PAGE_BYTES", "PAGE_ITEMS", "Decision", "News", "Poll", "Report", "TopicChange"]
 
@@ -24,9 +25,10 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     part: Part | None
     seen: int = 0
     """It has carried out the orders up to this `Header.stamp`."""
-    is_auto_created: bool = False
+    origin: Origin | None = None
+    """For a new topic that the other replica groups are to get."""
     payer: str = ""
-    """The account that pays for a topic that was created automatically."""
+    """The account that pays for that."""
 
 
 class TopicChange(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

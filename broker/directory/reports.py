@@ -119,7 +119,7 @@ class Reports:
         """Compare a part with the copy."""
         recorded = self._copy.get(name).parts.get(self._group)
         if name[0] == TOPIC and recorded is not None:
-            self._tables.topics.auto_created.discard(name[1])
+            self._tables.topics.spreading.pop(name[1], None)
         if _gist(self._own.get(name)) == _gist(recorded):
             self.pending.pop(name, None)
         else:
@@ -149,8 +149,9 @@ class Reports:
     def _report(self, name: Name) -> Report:
         report = Report(name, self._own.get(name), self._copy.seen(self._copy.get(name)))
         topics = self._tables.topics
-        if name[0] == TOPIC and name[1] in topics.auto_created and (topic := topics.get(name[1].encode())):
-            return structs.replace(report, is_auto_created=True, payer=payer_of_topic(self._tables, topic.tid))
+        if name[0] == TOPIC and name[1] in topics.spreading and (topic := topics.get(name[1].encode())):
+            payer = payer_of_topic(self._tables, topic.tid)
+            return structs.replace(report, origin=topics.spreading[topic.name], payer=payer)
         return report
 
 

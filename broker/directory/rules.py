@@ -14,12 +14,11 @@ from msgspec import structs
 
 from broker.directory.messages import Report, TopicChange
 from broker.log.requests import Refused
-from broker.metadata.directory import CREATED, Member, Record, Share, auto_queues
+from broker.metadata.directory import CREATED, Member, Record, Share, first_shares
 from broker.metadata.retention_limits import limit_attributes
 from broker.metadata.topic_rules import change_conflict
-from broker.metadata.topics import op_for, topic_of
+from broker.metadata.topics import Origin, op_for, topic_of
 from trimq.message.lite import EXPIRATION
-from trimq.message.permissions import PERM_READ_WRITE
 from trimq.wire.body.catalog import kind_conflict
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE
 from trimq.wire.codes import ResponseCode
@@ -32,22 +31,23 @@ _ATTRIBUTE: Final = "+"
 
 
 def after_report(record: Record, group: str, report: Report, members: Mapping[str, Member], stamp: int) -> Record:
-    """Return a record with a replica group's part. A topic that a send has created spreads as if it had been asked for.
+    """Return a record with a replica group's part. A topic with an origin spreads as if the home had created it.
 
     A report that precedes an order is void. The replica group reports again when it has carried that out.
     """
     if record.last_order(group) > report.seen:
         return record
-    if report.is_auto_created and isinstance(report.part, Share) and not record.parts:
+    if report.origin and isinstance(report.part, Share) and not record.parts:
         others = {name: member for name, member in members.items() if name != group}
-        record = _auto_created(report.part, others, report.payer, stamp)
+        record = _created(first_shares(report.part, report.origin, others), report.payer, stamp)
     return record.with_part(group, report.part)
 
 
 def after_change(record: Record, change: TopicChange, members: Mapping[str, Member], stamp: int) -> Record:
     """Return a topic's record after a cluster-wide change. It is equal if nothing changes. Raises `Refused`."""
     if change.is_auto:
-        return record if record.parts else _auto_created(change.wanted, members, change.payer, stamp)
+        shares = first_shares(change.wanted, Origin.SEND, members)
+        return record if record.parts else _created(shares, change.payer, stamp)
     before = record.shares
     named = [*(FIELDS if change.only is None else change.only)]
     named += [_ATTRIBUTE + key for key in (*change.wanted.attributes, *change.unset)]
@@ -119,10 +119,5 @@ def _edited(share: Share, wanted: Share, named: Collection[str]) -> Share:
     return structs.replace(edited, attributes=attributes | {k: v for k, v in wanted.attributes.items() if k in keys})
 
 
-def _auto_created(wanted: Share, members: Mapping[str, Member], payer: str, stamp: int) -> Record:
-    counts = auto_queues(wanted, members)
-    shares = {
-        group: Share(count, count, PERM_READ_WRITE, sys_flag=wanted.sys_flag, attributes=wanted.attributes)
-        for group, count in counts.items()
-    }
+def _created(shares: Mapping[str, Share], payer: str, stamp: int) -> Record:
     return Record(shares, {group: {CREATED: stamp} for group in shares}, payer) if shares else Record()

@@ -27,6 +27,7 @@ from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.directory import HEADER, UNRECORDED, Member, Name, Versioned
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.row_kinds import OTHER_GROUPS
+from broker.metadata.topics import Origin
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.server.request import Refused, Request
@@ -94,9 +95,9 @@ class Directory(Component):
         if self._registration.is_copy:
             return
         topics = self._state.topics
-        unrecorded = [topics.by_id[tid].name for tid in self._state.rows.keys(UNRECORDED) if tid in topics.by_id]
-        topics.auto_created.update(unrecorded)
-        self._registration.directory_changed(unrecorded)
+        rows = self._state.rows.all(UNRECORDED).items()
+        topics.spreading.update({topics.by_id[tid].name: Origin(origin) for tid, origin in rows if tid in topics.by_id})
+        self._registration.directory_changed(topics.spreading)
         await self._may_serve()
         pause_s = FIRST_PAUSE_S
         while not self._takes_part:
@@ -139,21 +140,22 @@ class Directory(Component):
                 await exchange.home.list_groups(self._listed, set(self._removed), foreign)
             if member != (member := self._own.member()):
                 exchange.announce()
-            await self._store_auto_created()
+            await self._store_spreading()
             await trio.sleep(FIRST_PAUSE_S)
             with trio.move_on_after(pause_s - FIRST_PAUSE_S):
                 await self._is_hurried.wait()
             pause_s = 2 * FIRST_PAUSE_S if self._is_hurried.is_set() else min(2 * pause_s, LONGEST_PAUSE_S)
 
-    async def _store_auto_created(self) -> None:
+    async def _store_spreading(self) -> None:
         topics = self._admission.view.tables.topics
-        found = {name: topic.tid for name in topics.auto_created if (topic := topics.get(name.encode()))}
-        topics.auto_created.intersection_update(found)
+        found = {name: topic.tid for name in topics.spreading if (topic := topics.get(name.encode()))}
+        for name in topics.spreading.keys() - found.keys():
+            del topics.spreading[name]
         for tid in sorted(set(found.values()) ^ set(self._state.rows.keys(UNRECORDED))):
             await self._replicator.capacity()
-            topic = self._admission.view.tables.topics.by_id.get(tid)
-            if topic is not None:
-                self._admission.put_ops([UNRECORDED.put(tid, 1) if topic.name in found else UNRECORDED.delete(tid)])
+            if (topic := self._admission.view.tables.topics.by_id.get(tid)) is not None:
+                origin = topics.spreading.get(topic.name)
+                self._admission.put_ops([UNRECORDED.put(tid, int(origin)) if origin else UNRECORDED.delete(tid)])
 
     def _note(self, info: ClusterInfo) -> None:
         groups = sorted((info.missing | info.brokerAddrTable).items())
@@ -193,7 +195,11 @@ class Directory(Component):
             return None
         unreported = len(self._exchange.reports.pending) if self._exchange is not None else 0
         return DirectoryStatus(
-            home=header.home, generation=header.generation, revision=header.revision, unreported=unreported
+            home=header.home,
+            generation=header.generation,
+            revision=header.revision,
+            members=tuple(sorted(header.members)),
+            unreported=unreported,
         )
 
     async def current(self) -> Exchange | None:
@@ -212,7 +218,7 @@ class Directory(Component):
         """Have the home make a change, and wait until the running replica groups have carried it out.
 
         Returns its stamp, or None if there is no directory. Raises `Refused`. If the home is down, a change that
-        changes nothing succeeds, and an automatic creation returns None.
+        changes nothing succeeds, and a creation in all replica groups returns None.
         """
         if not self._own.has_record(change.topic) or (exchange := await self.current()) is None:
             return None
@@ -232,9 +238,11 @@ class Directory(Component):
         await exchange.spread()
         return decision.stamp
 
-    def _without_home(self, exchange: Exchange, change: TopicChange) -> int:
+    def _without_home(self, exchange: Exchange, change: TopicChange) -> int | None:
         header, record = exchange.copy.header, exchange.copy.get((TOPIC, change.topic))
         assert header is not None
+        if not record.parts and change.groups is None:
+            return None
         if after_change(record, change, header.members, 0) == record:
             return header.stamp
         raise Refused(

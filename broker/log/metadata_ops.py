@@ -35,7 +35,7 @@ from broker.metadata.row_kinds import DELETED_TASKS, DELETED_TOPICS
 from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from broker.metadata.topic_rules import change_conflict
-from broker.metadata.topics import Topics, op_for, topic_of
+from broker.metadata.topics import Origin, Topics, op_for, topic_of
 from trimq.message.names import QUARANTINE_GROUP, is_derived, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.body.quotas import LEVEL_8_QUOTAS
@@ -128,7 +128,7 @@ def create_topic(
         extra={"topic": text},
     )
     if tables.rows.single(HEADER) is not None:
-        tables.topics.auto_created.add(text)
+        tables.topics.spreading[text] = Origin.SEND
     task = dict(tables.rows.single(DELETED_TASKS) or ()).get(text)
     if task is not None and tables.groups.get(task.attributes[KEEP_FOR_GROUP]) is not None:
         return op_for(None, replace(task.put(text), tid=tables.topics.highest + 1, perm=perm & ~PERM_INHERIT))
@@ -151,7 +151,7 @@ def topic_change(
     known = tables.topics.get(name.encode())
     if known is None:
         _check_topic_room(tables.topics, name)
-        tables.topics.auto_created.discard(name)
+        tables.topics.spreading.pop(name, None)
     tid = tables.topics.highest + 1 if known is None else known.tid
     settings = TopicPut(
         tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {})

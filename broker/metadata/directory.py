@@ -16,7 +16,8 @@ from broker.metadata.catalog_versions import Fields, Version
 from broker.metadata.ops import TopicPut
 from broker.metadata.rows import NUMBER, RowKind, Rows, SingleRow, packed
 from broker.metadata.rows import Part as KeyPart
-from trimq.message.permissions import PERM_WRITE
+from broker.metadata.topics import Origin
+from trimq.message.permissions import PERM_READ_WRITE, PERM_WRITE
 from trimq.wire.body.catalog import TOPIC, topic_kind
 from trimq.wire.body.subscriptions import SubscriptionRecord
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, STRICT_ORDER
@@ -37,7 +38,7 @@ __all__ = [
     "Share",
     "Subscribed",
     "Versioned",
-    "auto_queues",
+    "first_shares",
     "shares_elsewhere",
 ]
 
@@ -193,16 +194,22 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 RECORDS: Final = RowKind[Name, Record]("directory", (KeyPart.TEXT, KeyPart.TEXT), packed(Record), separator=":")
 HEADER: Final = SingleRow("directory header", "header", packed(Header))
 UNRECORDED: Final = RowKind[int, int]("unrecorded topic", (KeyPart.TOPIC,), NUMBER)
-"""The topics of `Topics.auto_created` that the home is slow to record, for the next leader."""
+"""What `Topics.spreading` has while the home is slow to record it, for the next leader."""
 OWNER: Final = SingleRow("directory header", "owner", packed(str))
 """The name of the replica group whose copy this is."""
 
 
-def auto_queues(wanted: Share, members: Mapping[str, Member]) -> dict[str, int]:
-    """Return the queues of a topic that is created automatically, by replica group. A task's has those that it had."""
+def first_shares(wanted: Share, origin: Origin, members: Mapping[str, Member]) -> dict[str, Share]:
+    """Return a new topic's shares. A send's has the default queues, unless it is a task's, which has attributes."""
     active = {name: each.auto_queues for name, each in sorted(members.items()) if not each.is_draining}
+    if origin == Origin.TOOL:
+        return dict.fromkeys(active, wanted)
     count = wanted.write_queues
-    return {name: count if wanted.attributes else min(count, most) for name, most in active.items() if most}
+    counts = {name: count if wanted.attributes else min(count, most) for name, most in active.items() if most}
+    return {
+        name: Share(queues, queues, PERM_READ_WRITE, sys_flag=wanted.sys_flag, attributes=wanted.attributes)
+        for name, queues in counts.items()
+    }
 
 
 def shares_elsewhere(rows: Rows, topic: str) -> dict[str, Share]:

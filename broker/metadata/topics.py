@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, fields, replace
+from enum import IntEnum
 from itertools import islice
 from typing import Any, ClassVar
 
@@ -31,7 +32,17 @@ from trimq.message.record import Record, RecordHead
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_UNTIL_DONE
 from trimq.wire.sorted_names import SortedNames
 
-__all__ = ["MESSAGE_TYPE", "MULTI_TAG", "LogicalTopic", "Topic", "Topics", "op_for", "retried_topic", "topic_of"]
+__all__ = [
+    "MESSAGE_TYPE",
+    "MULTI_TAG",
+    "LogicalTopic",
+    "Origin",
+    "Topic",
+    "Topics",
+    "op_for",
+    "retried_topic",
+    "topic_of",
+]
 
 MULTI_TAG = 1
 """Filter type of a topic whose messages carry several tags."""
@@ -279,6 +290,13 @@ def _outer_parts(name: str) -> Sequence[str]:
     return parts[0], parts[-1]
 
 
+class Origin(IntEnum):
+    """What has created a topic without the directory's home."""
+
+    SEND = 1
+    TOOL = 2
+
+
 class Topics:
     """Every topic, by name and by id."""
 
@@ -288,7 +306,6 @@ class Topics:
         "_forgotten",
         "_recent",
         "_retries",
-        "auto_created",
         "by_id",
         "by_name",
         "changes",
@@ -298,6 +315,7 @@ class Topics:
         "last_deleted",
         "logical",
         "sorted_names",
+        "spreading",
     )
 
     def __init__(
@@ -330,8 +348,8 @@ class Topics:
         """The same for the topics that are kept until done."""
         self.sorted_names = SortedNames()
         """Only for the applied state."""
-        self.auto_created: set[str] = set() if base is None else base.auto_created
-        """Those that this replica has created automatically and not yet reported to the directory. It is not stored."""
+        self.spreading: dict[str, Origin] = {} if base is None else base.spreading
+        """The new topics that the other replica groups are to get, until the directory has recorded them."""
         self.changes = 0
         """The number of topic changes in this process."""
         self._recent: deque[str] = deque(maxlen=RECENT_MAX)

@@ -29,5 +29,5 @@ async def test_a_home_that_is_drained_or_deleted_has_a_successor(monkeypatch, au
             await site.succeed("broker delete broker-b --force --yes")
             await trio.sleep(3)
         async with site.connect() as mq:
-            await mq.admin.create_topic("new")
+            await mq.admin.create_topic("new", groups=["broker-a"])
             assert (await mq.admin.replica_groups())[0].directory.home == "broker-a"

@@ -45,7 +45,7 @@ def _problems(before: dict[str, DirectoryStatus | None], now: dict[str, Director
     elif (home := homes[0]) not in now:
         newest = max(copies, key=lambda name: copies[name].revision)
         yield Finding(
-            f"topics cannot be created or changed, because the directory's home {home} is unavailable",
+            f"topics cannot be changed, because the directory's home {home} is unavailable",
             revisions,
             f"start it, or run trimq broker home {quote(newest)}",
         )

@@ -222,7 +222,7 @@ def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
 def home(group: str, namesrv: str, as_json: bool) -> None:
     """Make a replica group the home of the directory.
 
-    Creating or changing a topic for the whole cluster needs the home. Use this if it is down for long. It need not
+    Changing a topic for the whole cluster needs the home. Use this if it is down for long. It need not
     respond, and follows the new home when it returns. A drain or a deletion of the home moves it by itself.
     """
     former = call(namesrv, lambda admin: admin.move_home(group))
