@@ -198,7 +198,6 @@ class Directory(Component):
             home=header.home,
             generation=header.generation,
             revision=header.revision,
-            members=tuple(sorted(header.members)),
             unreported=unreported,
         )
 

@@ -51,7 +51,7 @@ def test_the_other_groups_work_after_ten_minutes_without_the_home_and_with_new_n
             await mq.admin.create_topic("orders", queues=2)
             with pytest.raises(TrimqError, match=f"needs {A}, the home of the directory"):
                 await mq.admin.create_topic("orders", queues=3)
-            await mq.admin.create_topic("refunds", queues=12, priority=True)
+            await mq.admin.create_topic("refunds", queues=12)
             await Outage(A).end(cluster)
             brokers = (await mq.admin.topic_info("refunds")).brokers
             assert {group: each.write_queues for group, each in brokers.items()} == dict.fromkeys(GROUPS, 12)

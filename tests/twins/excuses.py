@@ -115,7 +115,7 @@ def stop_in_an_outage(case: Case) -> bool:
 # Calls that fail
 
 
-@excuse(("failed send",), "guarantees.md", "While a replica group is down, sends with its keys wait until their")
+@excuse(("failed send",), "guarantees.md", "While a replica group is down, sends with its keys wait")
 def send_in_a_long_outage(case: Case) -> bool:
     """One without a key goes to a replica group that is up, unless it was on its way."""
     job = case.job
@@ -250,7 +250,7 @@ def outage_of_over_a_minute(case: Case) -> object:
     return case.long_outages(60)
 
 
-@excuse(("missed occurrence",), "tasks.md", "A worker that starts while the schedule's replica group may be down")
+@excuse(("missed occurrence",), "tasks.md", "A worker that starts during an outage decides afterwards")
 def schedule_is_declared_in_an_outage(case: Case) -> bool:
     declared = max(period.start for period in case.journal.cron_periods if period.start <= case.difference.entry.start)
     return any(outage.start <= declared for outage in case.outages(within_s=SETUP_RETRY_S))
@@ -354,7 +354,7 @@ def restored_topic_counts_for_no_quota(case: Case) -> object:
 # Keys that move
 
 
-@excuse(("topic",), "guarantees.md", "Adding queues")
+@excuse(("topic",), "guarantees.md", "as by adding some")
 def more_queues(case: Case) -> bool:
     if not (case.happened(events.AddQueues) and case.difference.calm and case.difference.disturbed):
         return False
@@ -369,7 +369,7 @@ def moves_of_the_key(case: Case, change: Occurrence) -> int:
     return sum(each.overlaps(change.start, change.end + ROUTES_SETTLE_S) for each in its_moves)
 
 
-@excuse(KEYS, "guarantees.md", "Adding queues, or extending a topic to another replica group, moves keys")
+@excuse(KEYS, "guarantees.md", "A key keeps its queue until the topic's writable queues change")
 def key_moves_to_a_new_queue(case: Case) -> bool:
     """It moves once. The jobs of an ordered task stay in order."""
     if not case.has_changed_queue or (case.field == "overtaken" and case.job.service.is_task):
@@ -377,7 +377,7 @@ def key_moves_to_a_new_queue(case: Case) -> bool:
     return any(moves_of_the_key(case, each) == 1 for each in case.met(events.AddQueues, within_s=ROUTES_SETTLE_S))
 
 
-@excuse(KEYS, "guarantees.md", "after 60 s that it is still down, the keys move to the other groups")
+@excuse(KEYS, "guarantees.md", "after 60 s those keys move to the other groups until it returns")
 def key_leaves_a_group_that_is_down(case: Case) -> bool:
     """It returns with the group, and passes no send that still waits. The keys of an ordered task wait instead."""
     if not case.has_changed_queue or case.job.service.is_task or case.next_job.stored < case.job.stored:

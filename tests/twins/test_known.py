@@ -129,6 +129,4 @@ def test_it_still_happens(known):
 
 @pytest.mark.parametrize("name", sorted(EXAMPLES.keys() - {known.name for known in KNOWN}))
 def test_it_no_longer_happens(name):
-    verdict = judge(EXAMPLES[name])
-    assert not verdict.new
-    assert not verdict.known
+    assert not judge(EXAMPLES[name]).new

@@ -20,14 +20,13 @@ from trimq.client.connection import ATTEMPT_S
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
-from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down
+from trimq.errors import BadRequest, Disconnected, NoRoute, TrimqError
 from trimq.message.keys import COMPACTED_FLAG, STRICT_FLAG
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic, reply_topic
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body import catalog
 from trimq.wire.body.base import decode_body
-from trimq.wire.body.group import GroupStatus
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS
 from trimq.wire.body.route import TopicList, TopicRouteData
@@ -277,7 +276,7 @@ class TopicAdmin(AdminBase):
         holders = [] if route is None else [found.brokerName for found in route.queueDatas]
         if header.attributes:
             if not (holders or await self._routed.route(name)):
-                await self._require_known_topics(name, chosen[0])
+                await self._routed.require_all(topic=name)  # it may be in a replica group that is down
             await self._check_one_kind(name, attributes, [group for group in holders if group not in chosen])
         ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
         # A replica group that has the topic refuses another kind before any other gets it.
@@ -293,16 +292,6 @@ class TopicAdmin(AdminBase):
 
     async def _check_keys_may_move(self, name: str, shares: Mapping[str, int]) -> None:
         await check_keys_may_move(self._instance, name, shares, self.topic_readers)
-
-    async def _require_known_topics(self, name: str, running: str) -> None:
-        """Raise `NoRoute` if a replica group that is down may have the topic, and the directory cannot tell."""
-        if down := (await self._routed.cluster(topic=name)).missing.keys():
-            copy = None
-            with suppress(BrokerError, Denied):  # Apache's broker, or an account that may not inspect the cluster
-                response = await self._routed.request(running, RequestCode.GROUP_STATUS)
-                copy = GroupStatus.from_json(response.body).directory
-            if unknown := down - set(copy.members if copy else ()):
-                raise group_is_down(*sorted(unknown))
 
     async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
         """Raise `BadRequest` if the topic has another kind in these replica groups, which may keep no directory."""

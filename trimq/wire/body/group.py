@@ -176,8 +176,6 @@ class DirectoryStatus(Body, frozen=True, kw_only=True):
     generation: I64
     """Rises when another replica group becomes the home."""
     revision: I64
-    members: tuple[str, ...] = ()
-    """The replica groups whose topics it lists."""
     unreported: I64 = 0
     """On a leader, the number of its replica group's changes that the home has not recorded."""
 
