@@ -97,6 +97,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     "catalog query, handover of keys": tuple(
         map(body, (Code.AUTH_CREATE_USER, Code.HOLD_QUEUES, Code.MARK_REDRIVEN, Code.GET_CATALOG))
     ),
+    "poll of the directory": (size(BODY_LIMITS[Code.POLL_DIRECTORY].size),),
     "catalog merge, restored savepoint": (body(Code.MERGE_CATALOG), body(Code.RESTORE_CUT)),
     "static topic": (body(Code.UPDATE_AND_CREATE_STATIC_TOPIC),),
     "broker registration, queue handover": (f"{BODY_LIMITS[Code.REGISTER_BROKER].values:,}",),
