@@ -20,6 +20,7 @@ from broker.log.charging import charged_to, with_charges
 from broker.log.requests import Refused
 from broker.metadata.directory import HEADER, OWNER, RECORDS, Header, Name, Record, Share
 from broker.metadata.ops import Op
+from broker.metadata.row_kinds import OTHER_GROUPS
 from broker.metadata.tables import Tables
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
@@ -173,8 +174,12 @@ class Copy:
         self._advance(header, [name for name, _ in records])
 
     def _header_ops(self, header: Header) -> list[Op]:
-        is_named = self._rows.single(OWNER) == self._group
-        return [HEADER.put(header)] if is_named else [HEADER.put(header), OWNER.put(self._group)]
+        ops: list[Op] = [HEADER.put(header)]
+        if self._rows.single(OWNER) != self._group:
+            ops.append(OWNER.put(self._group))
+        if self._rows.single(OTHER_GROUPS) != (addresses := header.addresses(self._group)):
+            ops.append(OTHER_GROUPS.put(addresses))
+        return ops
 
     def _ops(self, name: Name, record: Record) -> list[Op]:
         if not record.parts:

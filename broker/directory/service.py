@@ -94,6 +94,7 @@ class Directory(Component):
     async def run_term(self) -> None:
         if self._registration.is_copy:
             return
+        self._removed |= self._removed_during_a_rollback()
         topics = self._state.topics
         rows = self._state.rows.all(UNRECORDED).items()
         topics.spreading.update({topics.by_id[tid].name: Origin(origin) for tid, origin in rows if tid in topics.by_id})
@@ -185,7 +186,13 @@ class Directory(Component):
         else:
             earlier = self._state.rows.single(OTHER_GROUPS) or {}
             groups = {name: Member(address, is_foreign=True) for name, address in earlier.items()}
-        return {name: each for name, each in groups.items() if name != self._group and name not in self._removed}
+        gone = {self._group, *self._removed, *self._removed_during_a_rollback()}
+        return {name: each for name, each in groups.items() if name not in gone}
+
+    def _removed_during_a_rollback(self) -> set[str]:
+        """Release 0.4 takes a removed replica group out of `OTHER_GROUPS`, which otherwise follows the header."""
+        header, listed = self._state.rows.single(HEADER), self._state.rows.single(OTHER_GROUPS)
+        return set() if header is None or listed is None else header.addresses(self._group).keys() - listed.keys()
 
     # --- for other components
 

@@ -83,6 +83,10 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     def members(self) -> dict[str, Member]:
         return {name: each for name, each in self.groups.items() if not each.is_foreign}
 
+    def addresses(self, own: str) -> dict[str, str]:
+        """Return an address of each other replica group that has had one."""
+        return {name: each.address for name, each in self.groups.items() if each.address and name != own}
+
     def is_newer_than(self, other: Header | None) -> bool:
         """Of two homes with one generation, the earlier stays. Otherwise a new replica group could take over."""
         return other is None or self._rank > other._rank

@@ -196,9 +196,9 @@ def _read_catalog_state(stored: Scalar) -> CatalogState:
 CATALOG_STATE: Final = SingleRow("catalog", "state", Codec[CatalogState](lambda state: state, _read_catalog_state))
 """How far the replica group has copied its cluster's catalog."""
 OTHER_GROUPS: Final = SingleRow[Mapping[str, str]]("catalog", "groups", packed(dict[str, str]))
-"""The cluster's other replica groups, each with one of its addresses, until there is a directory."""
+"""The cluster's other replica groups, each with an address. Release 0.4 has this in place of a directory."""
 KINDS_ELSEWHERE: Final = RowKind[str, bytes]("topic kind", (Part.TEXT,), as_bytes(bytes, bytes))
-"""Written and read by releases up to 0.4, like `OTHER_GROUPS`. Both stay, for a rollback."""
+"""Written and read by releases up to 0.4. It stays for a rollback."""
 
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 """The term of the last accepted loss after which the consumers were sent back to their committed offsets."""

@@ -237,7 +237,7 @@ async def test_such_a_topic_is_not_created_elsewhere_after_a_minute(sim):
 async def test_a_replica_group_that_the_name_server_has_never_seen_holds_up_its_keys_for_a_minute(sim):
     await forget_a_replica_group(sim)
     async with sim.client() as mq:
-        with pytest.raises(NotStored, match="t@broker-b"):
+        with pytest.raises(NotStored, match=r"t@broker-b.*replica group broker-b is down"):
             await mq.send("t", "x", order_key="k")
         await trio.sleep(KEYED_S)
         assert (await mq.send("t", "x", order_key="k")).queue.group == A

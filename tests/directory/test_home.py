@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 import trio
 
+from broker.metadata.row_kinds import OTHER_GROUPS
 from tests.directory.site import GROUPS, A, B, C, Outage, run
 from tests.spec.directory import explore
 from trimq import Start
@@ -142,5 +143,29 @@ def test_a_home_that_cannot_write_delays_one_first_send_and_is_reported():
                 assert trio.current_time() - began < 1
                 (problem,) = await problems(mq)
                 assert f"{A} does not record the changes of {B}" in problem
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("retired", [A, C])
+def test_a_replica_group_that_was_removed_during_a_rollback_stays_out(retired):
+    async def scenario(cluster):
+        others = [group for group in GROUPS if group != retired]
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("orders", queues=2)
+        await Outage(retired).begin(cluster)
+        for group in others:  # as a leader of release 0.4 does
+            replica = cluster.leader(group).replicas()[0]
+            listed = {name: at for name, at in replica.state.rows.single(OTHER_GROUPS).items() if name != retired}
+            await replica.admission.apply([OTHER_GROUPS.put(listed)])
+        for group in others:
+            await Outage(group, 0).begin(cluster)
+        await Outage(restarts_name_servers=True).begin(cluster)
+        for group in others:
+            await cluster.machines[group][0].start()
+        await trio.sleep(15)
+        async with cluster.sim.client() as mq:
+            assert sorted((await mq.instance.namesrv.route("orders")).keys.shares) == others
+            await mq.admin.update_topic("orders", queues=3)
 
     run(scenario)

@@ -302,6 +302,8 @@ class InFlight:
         last = None if driver is None else driver.last_error
         is_recent = driver is not None and anyio.current_time() - driver.failed_at < REASON_VALID_S
         cause, reason = f"; last error: {last.message}" if last else "", last.reason if last and is_recent else ""
+        if (route := self._instance.routes.known(slot.queue.topic)) and slot.queue.group in route.keys.awaited:
+            cause = f"; replica group {slot.queue.group} is down{cause}"
         for each in slot.bundle or (slot,):
             message = each.message.message
             error: TrimqError

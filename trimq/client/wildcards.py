@@ -19,7 +19,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.model import Filter, Start
 from trimq.client.options import ConsumerOptions
 from trimq.client.requests import filter_kind
-from trimq.client.timing import deadline_for, map_concurrently
+from trimq.client.timing import Backoff, deadline_for, map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.base import decode_body
@@ -88,7 +88,10 @@ class Wildcards:
             logged = bool(failures)
 
     async def _query_all(self, deadline: float) -> list[TrimqError]:
-        groups = (await self._instance.namesrv.cluster()).brokerAddrTable
+        backoff = Backoff(self._instance.rng)
+        while (info := await self._instance.namesrv.cluster()).isStarting:  # noqa: ASYNC110  # it has no notice
+            await anyio.sleep(backoff.next_s())
+        groups = info.brokerAddrTable
         if not groups:
             raise NoRoute("cannot match topic patterns: no broker is registered", advice="start the brokers")
         failures: list[TrimqError] = []
