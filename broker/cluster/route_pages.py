@@ -94,7 +94,7 @@ class AdvertisedTopics:
             return {}
         members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
         shares = record.shares if record is not None else {}
-        if record is None and (origin := self._state.topics.spreading.get(topic.name)):
+        if len(shares) <= 1 and (origin := self._state.topics.spreading.get(topic.name)):
             own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
             shares = first_shares(own, origin, members)
         return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}

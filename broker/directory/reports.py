@@ -23,7 +23,7 @@ from broker.log.admission import Admission
 from broker.log.charging import payer_of_group, payer_of_topic
 from broker.log.metadata_ops import TEMPLATE_TOPIC
 from broker.metadata.catalog_versions import VERSIONS
-from broker.metadata.directory import BINDING, Bound, Member, Name, Part, Subscribed, Versioned
+from broker.metadata.directory import BINDING, Bound, Member, Name, Part, Subscribed, Versioned, first_shares
 from broker.metadata.lite import bound_topic
 from broker.slices import Sliced
 from trimq.message.names import is_users_topic
@@ -118,15 +118,24 @@ class Reports:
     def check(self, name: Name) -> None:
         """Compare a part with the copy."""
         recorded = self._copy.get(name).parts.get(self._group)
-        if name[0] == TOPIC and recorded is not None:
-            self._tables.topics.spreading.pop(name[1], None)
-        if _gist(self._own.get(name)) == _gist(recorded):
+        if not self._is_to_spread(name) and _gist(self._own.get(name)) == _gist(recorded):
             self.pending.pop(name, None)
         else:
             self._last = self.pending[name] = self._last + 1
             self._log.append((self._last, name))
         if len(self._log) > 2 * len(self.pending) + PAGE_ITEMS:
             self._log = [(number, each) for number, each in self._log if self.pending.get(each) == number]
+
+    def _is_to_spread(self, name: Name) -> bool:
+        """Return whether other replica groups are yet to get a new topic. Its record may be a deleted namesake's."""
+        spreading, header = self._tables.topics.spreading, self._copy.header
+        if name[0] != TOPIC or name[1] not in spreading or not header or not (own := own_share(self._tables, name[1])):
+            return False
+        wanted, recorded = first_shares(own, spreading[name[1]], header.members), self._copy.get(name).parts
+        if wanted.keys() - {self._group} and recorded.keys() <= {self._group}:
+            return True
+        del spreading[name[1]]
+        return False
 
     def has_more(self, after: str) -> bool:
         return bool(self.pending) and self._number(after) < self._last

@@ -37,7 +37,7 @@ def after_report(record: Record, group: str, report: Report, members: Mapping[st
     """
     if record.last_order(group) > report.seen:
         return record
-    if report.origin and isinstance(report.part, Share) and not record.parts:
+    if report.origin and isinstance(report.part, Share) and record.parts.keys() <= {group}:
         others = {name: member for name, member in members.items() if name != group}
         record = _created(first_shares(report.part, report.origin, others), report.payer, stamp)
     return record.with_part(group, report.part)

@@ -10,6 +10,7 @@ from tests.directory.site import GROUPS, A, B, C, Outage, run
 from tests.spec.directory import explore
 from trimq import Start
 from trimq.errors import TrimqError
+from trimq.wire.codes import RequestCode
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -167,5 +168,19 @@ def test_a_replica_group_that_was_removed_during_a_rollback_stays_out(retired):
         async with cluster.sim.client() as mq:
             assert sorted((await mq.instance.namesrv.route("orders")).keys.shares) == others
             await mq.admin.update_topic("orders", queues=3)
+
+    run(scenario)
+
+
+def test_a_topic_that_is_created_again_before_the_home_has_heard_of_its_deletion_spreads():
+    async def scenario(cluster):
+        outage = Outage(A)
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("orders", queues=4, groups=[B])
+            await outage.begin(cluster)
+            await mq.admin.session.request(B, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "orders"})
+            await mq.send("orders", "text")
+            await outage.end(cluster)
+            assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
 
     run(scenario)
