@@ -26,9 +26,9 @@ from broker.directory.service import Directory
 from broker.hooks import Component
 from broker.log.charging import paying_account, with_charges
 from broker.log.metadata_ops import create_topic
-from broker.metadata.directory import HEADER, RECORDS, Record, Share, shares_elsewhere
+from broker.metadata.directory import HEADER, RECORDS, UNRECORDED, Record, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
-from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, key_of
+from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, TopicPut, key_of
 from broker.metadata.retention_limits import RetentionLimits, without_limits
 from broker.metadata.retry_topics import deletions_with_topic
 from broker.metadata.topic_rules import Use, conflict
@@ -169,8 +169,9 @@ class TopicAdmin(Component):
             await self._check_moves_no_keys(header)
             if not await self._change_everywhere(header, request):
                 ops = self._change(header, request)
-                if header.groups == "*" and self._is_unrecorded(header.topic):
+                if header.groups == "*" and self._is_unrecorded(header.topic) and isinstance(ops[0], TopicPut):
                     self._state.topics.spreading[header.topic] = Origin.TOOL
+                    ops.append(UNRECORDED.put(ops[0].tid, int(Origin.TOOL)))
                 await self._admission.apply(ops)
         await self._publish([header.topic])
         holders = ",".join(sorted(self._record(header.topic).shares)) if header.groups else ""

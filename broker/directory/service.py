@@ -24,7 +24,7 @@ from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.metadata.accounts import Audited
 from broker.metadata.catalog_versions import VERSIONS
-from broker.metadata.directory import HEADER, UNRECORDED, Member, Name, Versioned
+from broker.metadata.directory import HEADER, UNRECORDED, Member, Name, Record, Versioned
 from broker.metadata.ops import LEVEL_7
 from broker.metadata.row_kinds import OTHER_GROUPS
 from broker.metadata.topics import Origin
@@ -247,10 +247,13 @@ class Directory(Component):
     def _without_home(self, exchange: Exchange, change: TopicChange) -> int | None:
         header, record = exchange.copy.header, exchange.copy.get((TOPIC, change.topic))
         assert header is not None
-        if not record.parts and change.groups is None:
-            return None
-        if after_change(record, change, header.members, 0) == record:
-            return header.stamp
+        if record.parts or change.groups is not None:
+            if after_change(record, change, header.members, 0) == record:
+                return header.stamp
+        else:  # the home may have begun to spread it, so a repeat must not change it
+            own = Record().with_part(self._group, self._own.get((TOPIC, change.topic)))
+            if not own.parts or after_change(own, change, {self._group: Member()}, 0) == own:
+                return None
         raise Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
             f"a cluster-wide change of topic {change.topic} needs {header.home}, the home of the directory, which is "

@@ -13,7 +13,7 @@ from trimq.errors import TrimqError
 from trimq.wire.codes import RequestCode
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [*range(4), 199, 207])
 def test_random_histories(seed):
     assert explore(seed, Counter()) == ""
 
