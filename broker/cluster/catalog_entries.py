@@ -176,6 +176,8 @@ class Catalog:
         wanted = [entry for entry in entries if self._lacks(entry, restore=False) and not self._is_deleted(entry)]
         missing: list[SubscriptionRecord] = []
         for record in map(_subscription, sorted(wanted, key=lambda entry: entry.timeMs)):
+            if self._is_covered(record):
+                continue
             if not self._has(record):
                 missing.append(record)
             elif "*" in record.topic:  # its time stays: each conversion between clocks would make it a little earlier
@@ -183,6 +185,12 @@ class Catalog:
         if missing:
             await self._subscriptions.merge(missing)
             await self._charge(wanted)
+
+    def _is_covered(self, record: SubscriptionRecord) -> bool:
+        """Return whether a pattern decides the start here. Its pops subscribe to a topic from the first message."""
+        group = self._admission.view.group(record.group)
+        is_named = "*" not in record.topic and record.start == "first"
+        return is_named and group is not None and self._subscriptions.by_pattern(group, record.topic) is not None
 
     async def _charge(self, copied: Iterable[CatalogEntry]) -> None:
         async for entry in Sliced(copied):

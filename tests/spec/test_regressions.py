@@ -459,3 +459,13 @@ def test_a_release_just_after_a_groups_first_pop_keeps_the_order():
         Visit(group="billing_orders", keep_mode=True),
         Visit(group="billing_orders", mode="ordered"),
     )
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_pop_by_pattern_in_one_replica_group_does_not_move_its_start_in_another(seed):
+    check(
+        CreateTopic(topic="eu_refunds", kind="logical", queues=2, only_on="broker-a"),
+        Send(topic="eu_refunds"),
+        Join(mode="pop-key", source="eu_*", start="last"),
+        seed=seed,
+    )
