@@ -224,7 +224,7 @@ class Directory(Component):
         """Have the home make a change, and wait until the running replica groups have carried it out.
 
         Returns its stamp, or None if there is no directory. Raises `Refused`. If the home is down, a change that
-        changes nothing succeeds, and a creation in all replica groups returns None.
+        changes nothing succeeds. A creation, or a change that names only other replica groups, returns None.
         """
         if not self._own.has_record(change.topic) or (exchange := await self.current()) is None:
             return None
@@ -247,6 +247,8 @@ class Directory(Component):
     def _without_home(self, exchange: Exchange, change: TopicChange) -> int | None:
         header, record = exchange.copy.header, exchange.copy.get((TOPIC, change.topic))
         assert header is not None
+        if change.groups is not None and header.home not in change.groups:
+            return None  # the tool sends it to each of these
         if record.parts or change.groups is not None:
             if after_change(record, change, header.members, 0) == record:
                 return header.stamp

@@ -184,3 +184,17 @@ def test_a_topic_that_is_created_again_before_the_home_has_heard_of_its_deletion
             assert sorted((await mq.admin.topic_info("orders")).brokers) == [A, B, C]
 
     run(scenario)
+
+
+def test_a_topic_of_other_replica_groups_is_created_and_changed_without_the_home():
+    async def scenario(cluster):
+        outage = Outage(A)
+        await outage.begin(cluster)
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("orders", queues=2, groups=[B, C])
+            await mq.admin.create_topic("orders", queues=3, groups=[B, C])
+            await outage.end(cluster)
+            brokers = (await mq.admin.topic_info("orders")).brokers
+            assert {group: each.write_queues for group, each in brokers.items()} == {B: 3, C: 3}
+
+    run(scenario)
