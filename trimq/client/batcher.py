@@ -144,17 +144,19 @@ class Slot(Struct, eq=False):
     request: SealedBatch | None = None
     place: int = 0
     """Its index in the request that was stored."""
-    outcome: StoredBatch | TrimqError | None = None
+    is_direct: bool = False
+    """True if it has an idempotency key. It then enters no accumulator: its caller makes the request."""
+    outcome: StoredBatch | Receipt | TrimqError | None = None
     entered: bool = False
     """True once it has entered an accumulator, and counts as in flight."""
     entry: anyio.Event | None = None
-    """For a stream, an event that is set when it enters an accumulator or fails before that."""
+    """An event that is set when a stream's message enters, or a direct send has its turn, or either fails before."""
     event: Waitable | None = None
     """The event on which the caller waits for this message. The sink sets it."""
     stream: StreamOrigin | None = None
     """The stream that the message was sent through. The sink notifies it."""
 
-    def settle(self, outcome: StoredBatch | TrimqError) -> None:
+    def settle(self, outcome: StoredBatch | Receipt | TrimqError) -> None:
         """Record the outcome and call the sink. A second outcome is ignored.
 
         The request and bundle refer back to the slot. Those cycles are broken here, or the message would stay in memory

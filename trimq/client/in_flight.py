@@ -8,6 +8,7 @@ reports whether the message may have been stored. Default deadlines need no time
 from __future__ import annotations
 
 from collections import deque
+from operator import attrgetter
 
 import anyio
 import anyio.abc
@@ -15,6 +16,7 @@ import anyio.abc
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.key_moves import KeyMoves
+from trimq.client.key_turns import KeyTurns
 from trimq.client.model import Queue, Receipt
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioners
@@ -39,6 +41,8 @@ REST_AFTER = 20
 
 BYTES_MAX = 64 * 1024 * 1024
 """The limit on the total size of unacknowledged messages. At this size `send` blocks, whatever their number."""
+
+_STORED = (StoredBatch, Receipt)
 
 
 class InFlight:
@@ -71,6 +75,7 @@ class InFlight:
             put=self._put,
         )
         self._key_moves = KeyMoves(self.partitioners, self._put_or_hold)
+        self._turns = KeyTurns(self.partitioners, self._batched, self._start)
         self._numbered = 0
         self.loop = EventLoop()
         self._closed = False
@@ -108,9 +113,35 @@ class InFlight:
         return self._entered < self._options.max_in_flight and self._bytes_entered < BYTES_MAX
 
     def _enter(self, unit: tuple[Slot, ...]) -> None:
+        head = unit[0]
+        for slot in unit:
+            slot.entered = True
+            slot.number = self._numbered = self._numbered + 1
+            self._entered += 1
+            self._bytes_entered += slot.message.size
+        if head.stream is not None:
+            # A stream's caller waits only for admission. From here on, the default timeout applies.
+            head.deadline = anyio.current_time() + self._instance.default_timeout
+            if head.entry is not None:
+                head.entry.set()
+        if head.is_direct or self._turns.lines:
+            self._turns.add(head)
+        else:
+            self._batch(unit)
+
+    def _start(self, head: Slot) -> None:
+        """Let a send proceed, now that no earlier one with its key is in its way."""
+        if head.is_direct:
+            assert head.entry is not None
+            head.entry.set()
+        else:
+            self._key_moves.place(head)
+            self._batch(head.bundle or (head,))
+
+    def _batch(self, unit: tuple[Slot, ...]) -> None:
         queue = unit[0].queue
         if not unit[0].pinned and (partitioner := self.partitioners.known.get(queue.topic)) is not None:
-            queue = self.partitioners.take(partitioner, len(unit), self._entered)
+            queue = self.partitioners.take(partitioner, len(unit), self._entered - len(unit))
         driver = self._drivers.get(queue.group) or self._driver(queue)
         hold = self._rerouter.held.get(queue.topic)
         held = None if hold is None else hold.slots
@@ -118,19 +149,10 @@ class InFlight:
             held = self._key_moves.held
         for slot in unit:
             slot.queue = queue
-            slot.entered = True
-            slot.number = self._numbered = self._numbered + 1
             if held is None:
                 driver.accumulator.put(slot)
             else:
                 held.append(slot)
-            self._entered += 1
-            self._bytes_entered += slot.message.size
-            if slot.stream is not None:
-                # A stream's caller waits only for admission. From here on, the default timeout applies.
-                slot.deadline = anyio.current_time() + self._instance.default_timeout
-                if slot.entry is not None:
-                    slot.entry.set()
         driver.poke()
 
     def _admit_waiting(self) -> None:
@@ -209,7 +231,13 @@ class InFlight:
             hold.slots.append(slot)
 
     def _held(self) -> list[Slot]:
-        return [*self._rerouter.slots(), *self._key_moves.held]
+        return [*self._turns.waiting(), *self._rerouter.slots(), *self._key_moves.held]
+
+    def _batched(self) -> list[Slot]:
+        """Return the unfinished plain sends that have had their turn, in the order of admission."""
+        slots = [slot for driver in self._drivers.values() for slot in driver.accumulator.everything()]
+        slots += [slot for slot in (*self._rerouter.slots(), *self._key_moves.held) if slot.outcome is None]
+        return sorted(slots, key=attrgetter("number"))
 
     def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
         """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
@@ -250,17 +278,32 @@ class InFlight:
             self.give_up(slot, "cancelled")
             raise
 
+    async def wait_for_turn(self, slot: Slot) -> None:
+        """Wait until a direct send may make its request. Raises `NotStored` if it is abandoned first."""
+        assert slot.entry is not None
+        if not slot.entry.is_set():
+            try:
+                with anyio.CancelScope(deadline=slot.deadline) as timeout:
+                    await slot.entry.wait()
+            except BaseException:
+                self.give_up(slot, "cancelled")
+                raise
+            if timeout.cancelled_caught:
+                self.give_up(slot, "timed out waiting for capacity, or for an earlier message with its key")
+        if isinstance(slot.outcome, TrimqError):
+            raise slot.outcome
+
     def settled(self, slot: Slot) -> None:
         """Account for a settled slot and wake its waiter. This is the `sink` of every slot."""
         if slot.entered:
             self._entered -= 1
             self._bytes_entered -= slot.message.size
-        elif slot.entry is not None:
+        if slot.entry is not None:
             slot.entry.set()
         outcome = slot.outcome
         if self._tracer is not None:
             self._trace(slot, self._tracer)
-        if isinstance(outcome, StoredBatch):
+        if isinstance(outcome, _STORED):
             self.stored += 1
             if outcome.duplicate:
                 self.duplicates += 1
@@ -272,21 +315,17 @@ class InFlight:
             slot.event.set()
         elif slot.stream is not None:
             slot.stream._settled(slot)
+        if self._turns.lines:
+            self._turns.settled(slot)
         if self._wait_queue:
             self._admit_waiting()
 
-    def count_outcome(self, outcome: Receipt | TrimqError, messages: int) -> None:
-        """Count messages that had no slots."""
-        if isinstance(outcome, Receipt):
-            self.stored += messages
-            self.duplicates += messages * outcome.duplicate
-        elif isinstance(outcome, SendUnknown):
-            self.unknown += messages
-        else:
-            self.not_stored += messages
-
     def _trace(self, slot: Slot, tracer: Tracer) -> None:
-        receipt = slot.outcome.receipt(slot) if isinstance(slot.outcome, StoredBatch) else None
+        receipt = slot.outcome.receipt(slot) if isinstance(slot.outcome, StoredBatch) else slot.outcome
+        if not isinstance(receipt, Receipt):
+            receipt = None
+        elif slot.is_direct and receipt.duplicate:  # the receipt is that of another message
+            return
         host = receipt.leader if receipt is not None else ""
         tracer.sent(slot.message.message, self._options.group, host, anyio.current_time() - slot.began, receipt)
 
@@ -296,7 +335,7 @@ class InFlight:
             return
         known = GivenUp.NOT_STORED
         driver = self._drivers.get(slot.queue.group) or self._drivers.get(slot.queue)
-        if driver is not None and slot.entered:
+        if driver is not None and slot.entered and not slot.is_direct:
             known = driver.accumulator.give_up(slot)
             driver.wake()
         last = None if driver is None else driver.last_error

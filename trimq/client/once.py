@@ -1,14 +1,14 @@
 """Sends with an idempotency key.
 
-They bypass the producer's accumulators, because the key makes every retry safe. The key selects its queue by the
-topic's placement, which the brokers confirm or correct (`broker.cluster.idempotency.placement`).
+They are admitted, ordered and counted like all others (`trimq.client.in_flight`). Then each makes a request of its own,
+because the key makes every retry safe. The key selects its queue by the topic's placement, which the brokers confirm or
+correct (`broker.cluster.idempotency.placement`).
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from weakref import WeakValueDictionary
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import anyio
 from msgspec import structs
@@ -17,12 +17,12 @@ from trimq.client.atomic import renew_stale_routes
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import Outgoing, atomic_body
 from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
-from trimq.client.partitioner import Partitioner, Partitioners, queue_key
+from trimq.client.partitioner import Partitioner, Partitioners
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, group_is_down
 from trimq.logs import library_log
-from trimq.message.keys import COMPACTED_FLAG, pick_by_key
+from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.sysflag import COMPRESSED
 from trimq.wire.body.once import BODIES, DIFFERENT, KEY_MAX, SAME, Placement, StoredOnce, digest_of_bodies
@@ -71,29 +71,23 @@ class OnceSender:
         self._partitioners = partitioners
         self._corrected: dict[str, tuple[Placement, Placement]] = {}
         """By topic, the placement that its route suggests, and the one that a broker has returned for it."""
-        self._turns: WeakValueDictionary[tuple[str, str], anyio.Lock] = WeakValueDictionary()
 
     async def send(
         self,
         outgoing: Sequence[Outgoing],
         queue: Queue | None,
+        deadline: float,
+        sequence: Mapping[str, str],
         *,
         is_batch: bool,
-        again: bool,
-        sequence: Mapping[str, str],
     ) -> list[Receipt]:
         """Store messages together unless their key is known, and return the receipts of the first send.
 
-        A batch goes to one queue. With `again`, first look for the id, since the key may be forgotten, and
-        for the header fields `sequence`, since the message may be too.
-        Raises the errors of `Producer.send`.
+        A batch goes to one queue. `sequence` has further header fields. Raises the errors of `Producer.send`.
         """
-        head = outgoing[0].message
-        check_key(head.idempotency_key)
-        response = await self._look_up(outgoing[0], sequence) if again else None
-        deadline = deadline_for(self._instance.default_timeout)
-        async with self._in_order(head):
-            response = response or await self._request(outgoing, queue, deadline, sequence, is_batch=is_batch)
+        return self._receipts(outgoing, await self._request(outgoing, queue, deadline, sequence, is_batch=is_batch))
+
+    def _receipts(self, outgoing: Sequence[Outgoing], response: Command) -> list[Receipt]:
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
         rows, differs = StoredOnce.from_json(response.body).rows, _DIFFERS.get(response.ext.get(BODIES, ""))
@@ -119,30 +113,23 @@ class OnceSender:
             )
         return receipts
 
-    @asynccontextmanager
-    async def _in_order(self, message: Message) -> AsyncIterator[None]:
-        """Let the concurrent sends of one order key go one at a time, in call order."""
-        known = self._partitioners.known.get(message.topic)  # a topic that is not known yet may be compacted
-        if (key := queue_key(message, COMPACTED_FLAG if known is None else known.sys_flag)) is None:
-            yield
-            return
-        async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
-            yield
+    async def look_up(self, outgoing: Sequence[Outgoing], sequence: Mapping[str, str]) -> list[Receipt] | None:
+        """Return the receipts if a replica group has these messages. Their key may since select another.
 
-    async def _look_up(self, outgoing: Outgoing, sequence: Mapping[str, str]) -> Command | None:
-        """Return the response of the replica group that has a message. Its key may since select another."""
-        message = outgoing.message
+        Brokers look for the id, since the key may be forgotten, and for `sequence`, since the message may be too.
+        """
+        message = outgoing[0].message
         await self._instance.namesrv.require_all(message.topic)
         route = await self._instance.routes.refresh(message.topic)
         header = OnceHeader(born_timestamp=0, key=message.idempotency_key or "", placement=0, look_up=True)
         for group in route.groups if route is not None else ():
-            body = atomic_body([(Queue(message.topic, group.name, 0), structs.replace(outgoing, body=b""))])
+            body = atomic_body([(Queue(message.topic, group.name, 0), structs.replace(outgoing[0], body=b""))])
             deadline = deadline_for(self._instance.default_timeout)
             response = await self._call(group.name, {**header.to_ext(), **sequence}, body, message, deadline)
             if response.code not in STORED_CODES:
                 raise _error_of(response, group.name, message)
             if "dup" in response.ext:
-                return response
+                return self._receipts(outgoing, response)
         return None
 
     async def _request(

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 
 import anyio
 import anyio.abc
@@ -30,7 +31,7 @@ from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields, with_stored_keys
 from trimq.client.in_flight import InFlight
 from trimq.client.model import Message, Queue, Receipt, SendStatus
-from trimq.client.once import OnceSender, idempotency_key_of
+from trimq.client.once import OnceSender, check_key, idempotency_key_of
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioner
 from trimq.client.requests import BrokerApi
@@ -258,16 +259,25 @@ class Producer:
         self._in_flight.check_open()
         self._instance.loop.require_current()
         outgoing = [prepare(message, self._compress_over, self._compression, once=True) for message in messages]
-        began = anyio.current_time()
+        check_key(messages[0].idempotency_key)
+        receipts = await self._once.look_up(outgoing, sequence or {}) if again else None
+        deadline, bounded = bounded_deadline(self._instance.default_timeout)
+        unplaced = Queue(messages[0].topic, "", 0)
+        slots = [
+            Slot(each, unplaced, self._sink, explicit=True, is_direct=True, deadline=deadline) for each in outgoing
+        ]
+        slots[0].entry = anyio.Event()
+        head = await self._in_order(unplaced.topic, lambda _: self._put_together(slots, bounded=bounded))
+        await self._in_flight.wait_for_turn(head)
         try:
-            receipts = await self._once.send(outgoing, queue, is_batch=is_batch, again=again, sequence=sequence or {})
-        except TrimqError as error:
-            self._in_flight.count_outcome(error, len(messages))
+            receipts = receipts or await self._once.send(outgoing, queue, deadline, sequence or {}, is_batch=is_batch)
+        except BaseException as error:
+            outcome = error if isinstance(error, TrimqError) else SendUnknown("cancelled", id=messages[0].id)
+            for slot in slots:
+                slot.settle(outcome)
             raise
-        self._in_flight.count_outcome(receipts[0], len(messages))
-        if self._tracer is not None and not receipts[0].duplicate:
-            for message, receipt in zip(messages, receipts, strict=True):
-                self._tracer.sent(message, self.group, receipt.leader, anyio.current_time() - began, receipt)
+        for slot, receipt in zip(slots, cycle(receipts)):  # the first send of a key may have had fewer messages
+            slot.settle(receipt)
         return receipts
 
     async def send_batch(self, messages: Sequence[Message], /, *, queue: Queue | None = None) -> Sequence[Receipt]:
