@@ -278,6 +278,7 @@ def cluster_info(
     *,
     lost_log: Callable[[str], bool] | None = None,
     is_starting: bool = False,
+    now: float = 0.0,
 ) -> bytes:
     """Return the response body for code 106. With `lost_log`, it has trimq's details of each group."""
     brokers: dict[str, BrokerData] = {}
@@ -295,6 +296,7 @@ def cluster_info(
             brokerName=each.name,
             cluster=each.cluster,
             rivalAddrs=sorted(each.refused) or UNSET,
+            downMs=round(1000 * (now - each.since)),
         )
         for each in missing
     ]
@@ -631,7 +633,9 @@ class Processor:
         is_starting = (
             header.missing and not self.table.has_had_leader and request.now < self._first_request_at + START_S
         )
-        body = cluster_info(self.table.groups(), missing, removed, lost_log=lost_log, is_starting=bool(is_starting))
+        body = cluster_info(
+            self.table.groups(), missing, removed, lost_log=lost_log, is_starting=bool(is_starting), now=request.now
+        )
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)

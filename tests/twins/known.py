@@ -41,14 +41,6 @@ def known_as(case: Case) -> str | None:
     return next((str(each) for each in KNOWN if case.field in each.fields and each.applies(case)), None)
 
 
-# One directory
-
-
-@known("directory", ("failed call",))
-def command_fails_in_a_short_outage(case: Case) -> object:
-    return case.difference.entry.value in ("NoRoute", "ChangeFailed", "Disconnected") and case.outages()
-
-
 # One position
 
 

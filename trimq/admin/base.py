@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
+import anyio
 from msgspec.structs import replace
 
-from trimq.admin.session import Session, leaders, optional
+from trimq.admin.session import POLL_S, Session, leaders, optional, skips_failures
 from trimq.client.connection import Instance, refusal
+from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, group_is_down
-from trimq.wire.body.route import ClusterInfo
+from trimq.wire.body.route import BrokerData, ClusterInfo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.leader_reads import AT_LEADER, LISTS
@@ -54,8 +56,8 @@ class ClientSession(Session):
             command = replace(command, ext={**command.ext, AT_LEADER: "true"})
         with self._noting_outage(group):
             unknown = group in self._down or not self._instance.targets(group)
-            if unknown and group in (await self.cluster()).missing:
-                raise group_is_down(group)
+            if unknown:
+                await self._require_running(lambda broker: broker.brokerName == group)
             try:
                 response = await self._instance.call(group, command)
             except Disconnected as error:
@@ -68,6 +70,22 @@ class ClientSession(Session):
         if response.code == ResponseCode.INVALID_PARAMETER:
             raise InvalidParameter(response.code, response.remark, address=group, reason=reason_of(response))
         raise refusal(response, group)
+
+    async def require_all(self, cluster: str | None = None, *, topic: str = "") -> None:
+        await self._require_running(lambda broker: cluster in (None, broker.cluster), topic)
+
+    async def _require_running(self, is_needed: Callable[[BrokerData], bool], topic: str = "") -> None:
+        """Raise `NoRoute` for replica groups that are down. Like a send, first wait for those that may be restarting.
+
+        The client's timeout counts from the start of the outage, so that the calls in a long one fail at once.
+        """
+        timeout_ms = 1000 * self._instance.default_timeout
+        deadline = deadline_for(self._instance.default_timeout)
+        while down := [each for each in (await self.cluster(topic=topic)).missing.values() if is_needed(each)]:
+            is_recent = all(isinstance(each.downMs, int) and each.downMs < timeout_ms for each in down)
+            if not is_recent or skips_failures() or anyio.current_time() + POLL_S >= deadline:
+                raise group_is_down(*(each.brokerName for each in down))
+            await anyio.sleep(POLL_S)
 
     async def request_namesrv(
         self, code: int, ext: Mapping[str, str] | None = None, *, ok: Iterable[int] = (0,)

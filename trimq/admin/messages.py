@@ -320,7 +320,7 @@ class MessageAdmin(AdminBase):
         found: list[Received] = []
         ext = header.to_ext()
         if at_leader:
-            await self._instance.namesrv.require_all(topic)
+            await self._routed.require_all(topic=topic)
             ext[AT_LEADER] = "true"
         for group in (await self._instance.routes.whole(topic)).groups:
             ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)

@@ -62,6 +62,7 @@ __all__ = [
     "read_config",
     "replicas",
     "require_all",
+    "skips_failures",
     "strict",
 ]
 
@@ -124,6 +125,11 @@ class _Gaps:
 
 
 _gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
+
+
+def skips_failures() -> bool:
+    """Return whether the caller is inside `Session.partial_results`."""
+    return _gaps.get() is not None
 
 
 def has_gaps() -> bool:

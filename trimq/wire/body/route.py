@@ -47,6 +47,8 @@ class BrokerData(Body, frozen=True, kw_only=True):
     """trimq extension, for code 106 with `missing`: the connected brokers whose broker id another one has taken."""
     lostLog: Optional[bool] = UNSET
     """trimq extension, for the same request: whether its log has replaced an earlier, unrelated one."""
+    downMs: Optional[int] = UNSET
+    """trimq extension, in `missingGroups`: for how long the name server has known that it is down."""
 
 
 class QueueData(Body, frozen=True, kw_only=True):
