@@ -564,6 +564,11 @@ class BrokerConfig:
             object.__setattr__(self, "pool_queue", lane_queue)
 
     @property
+    def account_for_other_groups(self) -> Credentials | None:
+        """The admin with which this broker logs in to other replica groups."""
+        return self.inner_account or self.first_account
+
+    @property
     def replication(self) -> Strategy:
         """The effective replication strategy, never `auto`."""
         if self.strategy is not Strategy.AUTO:

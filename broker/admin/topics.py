@@ -25,7 +25,7 @@ from broker.directory.rules import deleting_attributes, require_one_kind
 from broker.directory.service import Directory
 from broker.hooks import Component
 from broker.log.charging import paying_account, with_charges
-from broker.log.metadata_ops import create_topic
+from broker.log.metadata_ops import automatic_topic, create_topic
 from broker.metadata.directory import HEADER, RECORDS, UNRECORDED, Record, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
 from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, TopicPut, key_of
@@ -194,7 +194,7 @@ class TopicAdmin(Component):
         if self._admission.view.topic(name) is not None:
             return
         tables = self._admission.view.tables
-        put = create_topic(tables, rules, name, b"TBW102", header.write_queue_nums)
+        put = automatic_topic(tables, rules, header.topic, b"TBW102", header.write_queue_nums)
         with_charges(tables, [put])  # only to validate
         queues = put.write_queues if put.attributes else header.write_queue_nums
         wanted = Share(queues, queues, put.perm, attributes=put.attributes)

@@ -25,6 +25,7 @@ from broker.cluster.registration import Registration, catalog_state
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
+from broker.metadata.directory import shifted
 from broker.metadata.row_kinds import CATALOG_STATE
 from broker.replication.base import Overloaded
 from broker.server.access import Access
@@ -212,11 +213,7 @@ class FirstCopy(Component):
 
 def _in_own_time(entry: CatalogEntry, skew_ms: int) -> CatalogEntry:
     """Convert another replica group's times. They come out early by at most a round trip, which skips no message."""
-
-    def time(time_ms: int) -> int:
-        return max(1, time_ms + skew_ms) if time_ms else 0
-
     value = entry.value
     if entry.kind == SUBSCRIPTION and value is not None:
-        value = {**value, "sinceMs": time(value.get("sinceMs", 0))}
-    return structs.replace(entry, timeMs=time(entry.timeMs), value=value)
+        value = {**value, "sinceMs": shifted(value.get("sinceMs", 0), skew_ms)}
+    return structs.replace(entry, timeMs=shifted(entry.timeMs, skew_ms), value=value)

@@ -41,7 +41,7 @@ class OtherGroups:
         self._lock = lock
         self._registration = registration
         self._invoke = invoke
-        self.login = config.inner_account or config.first_account
+        self.login = config.account_for_other_groups
 
     async def groups(self) -> dict[str, str] | None:
         """Map the other replica groups to their leader's address or "". Return None if no name server responds."""

@@ -57,7 +57,7 @@ class Links:
         self._rng = rng
         self._access = access
         self._invoke = invoke
-        self.configured = config.inner_account or config.first_account
+        self.configured = config.account_for_other_groups
         self._denials: dict[str, int] = {}
         """By replica group. Each makes the next poll try another admin."""
 

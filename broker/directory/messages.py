@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from broker.metadata.directory import Header, Member, Name, Part, Record, Share, Subscribed, Versioned
+from broker.metadata.directory import Header, Member, Name, Part, Record, Share, Subscribed, Versioned, shifted
 from broker.metadata.topics import Origin
 
 __all__ = ["PAGE_BYTES", "PAGE_ITEMS", "Decision", "News", "Poll", "Report", "TopicChange"]
@@ -112,13 +112,10 @@ class News(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def _later(part: Part, skew_ms: int) -> Part:
-    def time(time_ms: int) -> int:
-        return max(1, time_ms + skew_ms) if time_ms else 0
-
     match part:
         case Versioned(version=version):
-            return structs.replace(part, version=structs.replace(version, since_ms=time(version.since_ms)))
+            return structs.replace(part, version=structs.replace(version, since_ms=shifted(version.since_ms, skew_ms)))
         case Subscribed(subscription=subscription):
-            subscription = structs.replace(subscription, sinceMs=time(subscription.sinceMs))
-            return structs.replace(part, subscription=subscription, time_ms=time(part.time_ms))
+            subscription = structs.replace(subscription, sinceMs=shifted(subscription.sinceMs, skew_ms))
+            return structs.replace(part, subscription=subscription, time_ms=shifted(part.time_ms, skew_ms))
     return part

@@ -46,6 +46,7 @@ from trimq.wire.reasons import Reason
 __all__ = [
     "TEMPLATE_TOPIC",
     "CreationRules",
+    "automatic_topic",
     "check_ops",
     "create_group",
     "create_topic",
@@ -105,6 +106,20 @@ def create_topic(
                 raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
             _check_topic_room(tables.topics, text)
         return _new(tables, text, 1, PERM_READ_WRITE)
+    put = automatic_topic(tables, rules, text, default_topic, default_queues, unit=unit)
+    log.info(
+        "creating a topic automatically for a send (set autoCreateTopicEnable=false to prevent this)",
+        extra={"topic": text},
+    )
+    if tables.rows.single(HEADER) is not None:
+        tables.topics.spreading[text] = Origin.SEND
+    return put
+
+
+def automatic_topic(
+    tables: Overlaid, rules: CreationRules, text: str, default_topic: bytes, default_queues: int, *, unit: bool = False
+) -> TopicPut:
+    """Return what an application's topic would be if it were created automatically. Raises `Refused`."""
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
     usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & PERM_INHERIT)
     if not rules.auto_create_topic or not usable:
@@ -123,12 +138,6 @@ def create_topic(
     most, perm = (rules.default_queues, PERM_READ_WRITE | PERM_INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
-    log.info(
-        "creating a topic automatically for a send (set autoCreateTopicEnable=false to prevent this)",
-        extra={"topic": text},
-    )
-    if tables.rows.single(HEADER) is not None:
-        tables.topics.spreading[text] = Origin.SEND
     task = dict(tables.rows.single(DELETED_TASKS) or ()).get(text)
     if task is not None and tables.groups.get(task.attributes[KEEP_FOR_GROUP]) is not None:
         return op_for(None, replace(task.put(text), tid=tables.topics.highest + 1, perm=perm & ~PERM_INHERIT))

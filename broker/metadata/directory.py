@@ -40,6 +40,7 @@ __all__ = [
     "Versioned",
     "first_shares",
     "shares_elsewhere",
+    "shifted",
 ]
 
 BINDING: Final = "binding"
@@ -220,3 +221,8 @@ def shares_elsewhere(rows: Rows, topic: str) -> dict[str, Share]:
     """Return a topic's shares in the other replica groups, whether or not those are running."""
     record = rows.get(RECORDS, (TOPIC, topic))
     return {} if record is None else record.with_part(rows.single(OWNER) or "", None).shares
+
+
+def shifted(time_ms: int, skew_ms: int) -> int:
+    """Convert a time of another replica group's clock. 0 stands for no time, and stays 0."""
+    return max(1, time_ms + skew_ms) if time_ms else 0
