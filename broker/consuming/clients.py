@@ -138,7 +138,11 @@ class ClientProcessor(Component):
         response = HeartbeatResponse()
         if client_of(request.reply) is not None:
             found = {each.groupName: text for each in known if (text := self._members.losing_conflict(each.groupName))}
-            response = HeartbeatResponse(conflicts=encode_body(found).decode())
+            tasks = {each.groupName: self._members.tasks(each.groupName) for each in known if each.task}
+            clashes = {group: ", ".join(functions) for group, functions in tasks.items() if len(functions) > 1}
+            response = HeartbeatResponse(
+                conflicts=encode_body(found).decode(), clashes=encode_body(clashes).decode() if clashes else None
+            )
         if refusals:
             first = next(iter(refusals.values()))
             ext = {**response.to_ext(), **first.ext, "refusedGroups": ",".join(refusals)}
@@ -250,6 +254,7 @@ class ClientProcessor(Component):
             from_where=consumer.consumeFromWhere,
             subscriptions=subscriptions,
             seen=trio.current_time(),
+            task=consumer.task or "",
             declared=bool(subscriptions) or not data.withoutSub,
         )
 

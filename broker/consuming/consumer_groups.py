@@ -255,6 +255,11 @@ class GroupMembers(Component):
         others = {*self._inherited.get(group, ()), *self._requesting.get(group, ())}
         return sorted({*ids, *others}) if others else list(ids)
 
+    def tasks(self, group: str) -> Sequence[str]:
+        """Return the functions that a consumer group's connected workers run. More than one is a clash of names."""
+        live = self._clients.consumer_group(group)
+        return live.tasks if live is not None else ()
+
     def note_assignment_request(self, group: str, client_id: str) -> None:
         """Record that a member requested its assignment. It may be connected to any replica."""
         known = client_id in self.consumer_ids(group)

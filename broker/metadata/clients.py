@@ -52,6 +52,8 @@ IDS_MAX = 64
 Wanted = Mapping[str, Hashable]
 """Topic → normalised subscription, so that equivalent subscriptions compare equal."""
 
+TASKS_MAX = 4
+"""How many of the different tasks in one consumer group are named."""
 SILENCE_S = 120.0
 """A client expires after this long without a heartbeat, as on RocketMQ's brokers."""
 
@@ -200,6 +202,8 @@ class Consumer:
     subscriptions: dict[str, DeclaredSubscription]
     seen: float
     login: Login | None = None
+    task: str = ""
+    """The function whose jobs it runs, if it is a worker of an `App`."""
     declared: bool = True
     """False while its heartbeats on this connection have all omitted the subscriptions, which are then unknown."""
     _wanted: dict[str, tuple[str, str]] | None = field(default=None, repr=False, compare=False)
@@ -220,7 +224,7 @@ class Consumer:
         self.declared = self.declared or known.declared
         changed = given is not None and _replace(self.subscriptions, given)
         self._wanted = None if changed else known._wanted
-        return changed or known.client_id != self.client_id
+        return changed or known.client_id != self.client_id or known.task != self.task
 
 
 @dataclass(slots=True)
@@ -243,6 +247,7 @@ class ConsumerGroup:
     members: dict[ClientLink, Consumer] = field(default_factory=dict)
     _ids: list[str] | None = field(default=None, repr=False, compare=False)
     _pulls: bool | None = field(default=None, repr=False, compare=False)
+    _tasks: list[str] | None = field(default=None, repr=False, compare=False)
 
     @property
     def pulls(self) -> bool:
@@ -256,6 +261,15 @@ class ConsumerGroup:
         """Whether some members share the queues and pull the group's retry topic."""
         retries = retry_topic(self.name)
         return any(retries in member.subscriptions for member in self.members.values())
+
+    @property
+    def tasks(self) -> list[str]:
+        """The different functions that the members run, each with its account. Do not modify the list."""
+        if self._tasks is None:
+            workers = (member for member in self.members.values() if member.task)
+            found = {each.task + (f" of account {each.login.name}" if each.login else "") for each in workers}
+            self._tasks = sorted(found)[:TASKS_MAX]
+        return self._tasks
 
     def with_id(self, client_id: str) -> list[Consumer]:
         return [member for member in self.members.values() if member.client_id == client_id]
@@ -274,7 +288,7 @@ class ConsumerGroup:
 
     def changed(self) -> None:
         """Invalidate the cached values after members joined, left or changed their ids."""
-        self._ids = self._pulls = None
+        self._ids = self._pulls = self._tasks = None
 
     @property
     def broadcast(self) -> bool:

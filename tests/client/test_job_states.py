@@ -386,6 +386,33 @@ async def test_the_doctor_names_jobs_that_nobody_runs_or_that_keep_failing(clust
         assert [each for each in await findings() if "bill" in each] == ["jobs of bill keep failing"]
 
 
+@pytest.mark.parametrize(("modules", "clashes"), [(("bank", "shop"), True), (("shop", "shop"), False)])
+def test_different_tasks_with_one_name_are_reported_while_both_run(modules, clashes, caplog):
+    def service(connect, module):
+        async def send_email() -> None: ...
+
+        send_email.__module__ = module
+        (app := App(connect)).task(send_email)
+        return app
+
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async def findings():
+            found = await examine_with(mq.admin.session, SimClock())
+            return [each.seen for each in found if each.what == "different tasks have the name send_email"]
+
+        first, second = (service(cluster.connect, module) for module in modules)
+        async with first.open():
+            async with second.open():
+                await trio.sleep(65)
+                assert await findings() == ["bank.send_email and shop.send_email run each other's jobs"] * clashes
+            assert await findings() == []
+
+    scenario()
+    warned = [each.tasks for each in caplog.records if "a different task" in each.message]
+    assert warned == ["bank.send_email, shop.send_email"] * 2 * clashes
+
+
 @in_cluster()
 async def test_named_applications_keep_apart_and_a_moved_task_leaves_no_job_behind(cluster, mq):
     old, old_bill, _, _ = shop(cluster.connect)

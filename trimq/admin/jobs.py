@@ -61,6 +61,8 @@ class TaskSummary:
     """The rate at which it has finished jobs in the last minute."""
     workers: Sequence[str]
     """The client ids of its workers."""
+    functions: Sequence[str] = ()
+    """The functions that its workers run, with their accounts. More than one means that services share its name."""
     has_all_scheduled: bool = True
     """False while a broker is still counting its timers, so that `scheduled` may be too low."""
 
@@ -235,6 +237,7 @@ def _summed(rows: Sequence[TaskRow], has_all_scheduled: bool) -> TaskSummary:
         oldest=from_ms(min(times)) if times else None,
         per_second=sum(row.perSecond for row in rows),
         workers=sorted({worker for row in rows for worker in row.workers}),
+        functions=sorted({function for row in rows for function in row.functions}),
         has_all_scheduled=has_all_scheduled,
     )
 

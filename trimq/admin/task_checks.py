@@ -36,6 +36,12 @@ def of_task(task: TaskSummary, late_ms: int, *, has_started: bool) -> Iterator[F
     command = f"trimq job list {quote(task.topic)}" + (
         f" -g {quote(task.group)}" if task.group not in ("", task.topic) else ""
     )
+    if len(task.functions) > 1:
+        yield Finding(
+            f"different tasks have the name {task.topic}",
+            f"{' and '.join(task.functions)} run each other's jobs",
+            "unless a deployment is moving the function or changing its account, give each service an App(name=...)",
+        )
     if not task.group and task.waiting:
         yield Finding(
             f"topic {task.topic} has no consumer group",

@@ -29,8 +29,10 @@ from typing import Any, Protocol, TypeVar
 
 import anyio
 import anyio.abc
+from msgspec import UNSET
+from msgspec.structs import replace
 
-from trimq.client.filter_conflicts import ConflictReport, FilterConflicts
+from trimq.client.filter_conflicts import LOST_MESSAGES, SHARED_JOBS, ConflictReport, Conflicts
 from trimq.client.model import Queue
 from trimq.client.routes import GroupView, NameServers, Routes, split_addresses
 from trimq.client.runner import Isolation
@@ -253,7 +255,10 @@ class Instance:
         self._producers: dict[str, int] = {}
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
-        self._conflicts = FilterConflicts()
+        self._conflicts = Conflicts(LOST_MESSAGES, "subscriptions")
+        self._clashes = Conflicts(SHARED_JOBS, "tasks")
+        self.task_functions: dict[str, str] = {}
+        """By consumer group, the function whose jobs this client runs. Heartbeats declare it."""
         self._rejections: dict[str, str | None] = {}
         """For each broker that rejects the heartbeats, the reason that has been logged."""
         self._confirms: dict[str, bool] = {}
@@ -441,7 +446,10 @@ class Instance:
         data = HeartbeatData(
             clientID=self.client_id,
             producerDataSet=[ProducerData(groupName=group) for group in self._producers],
-            consumerDataSet=[consumer._heartbeat_data() for consumer in consumers],
+            consumerDataSet=[
+                replace(consumer._heartbeat_data(), task=self.task_functions.get(consumer.group, UNSET))
+                for consumer in consumers
+            ],
         )
         return Command(code=RequestCode.HEART_BEAT, body=data.to_json())
 
@@ -504,6 +512,8 @@ class Instance:
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
         self._conflicts.note(reports, joining)
+        clashes = [response.ext.get("clashes", "{}") for response in responses.values()]
+        self._clashes.note([decode_body(each.encode(), dict[str, str]) for each in clashes], joining)
         return reports
 
     async def _send_heartbeat(self, addr: str, joining: str | None, responses: dict[str, Command]) -> None:

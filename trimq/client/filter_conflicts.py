@@ -1,4 +1,4 @@
-"""Detection of consumer group members that subscribe differently.
+"""Detection of consumer group members that subscribe differently, or run different tasks.
 
 Such a group loses messages, because each member applies its own filter to its share of them. Brokers report the
 conflict in their heartbeat responses. The client logs a warning, or with `strict_filter` does not join.
@@ -12,7 +12,7 @@ from typing import TypeAlias
 from trimq.errors import BadRequest
 from trimq.logs import library_log
 
-__all__ = ["ConflictReport", "FilterConflicts", "require_no_conflict"]
+__all__ = ["LOST_MESSAGES", "SHARED_JOBS", "ConflictReport", "Conflicts", "require_no_conflict"]
 
 log = library_log(__name__)
 
@@ -22,10 +22,19 @@ ConflictReport: TypeAlias = "Mapping[str, str] | None"
 _ADVICE = "give all members the same topics and filters, or use separate consumer groups"
 
 
-class FilterConflicts:
-    """A logger that warns once about each conflict."""
+LOST_MESSAGES = f"members of this consumer group subscribe differently and lose messages: {_ADVICE}"
+SHARED_JOBS = (
+    "another worker has a different task with this name, and they run each other's jobs:"
+    " give each service an App(name=...)"
+)
 
-    def __init__(self) -> None:
+
+class Conflicts:
+    """A logger that warns once about each conflict of one kind. `detail` names the field that describes it."""
+
+    def __init__(self, warning: str, detail: str) -> None:
+        self._warning = warning
+        self._detail = detail
         self._logged: dict[str, str] = {}
 
     def note(self, reports: Sequence[ConflictReport], only: str | None = None) -> None:
@@ -33,11 +42,7 @@ class FilterConflicts:
         found = {group: text for report in reports for group, text in (report or {}).items()}
         for group, text in found.items():
             if self._logged.get(group) != text:
-                log.warning(
-                    "members of this consumer group subscribe differently and lose messages: %s",
-                    _ADVICE,
-                    extra={"group": group, "subscriptions": text},
-                )
+                log.warning(self._warning, extra={"group": group, self._detail: text})
         unlisted = {group: text for group, text in self._logged.items() if only not in (None, group)}
         self._logged = unlisted | found
 

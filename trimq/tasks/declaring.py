@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 import msgspec
@@ -142,6 +144,15 @@ def _former_names(given: str | Sequence[str] | Mapping[str, str]) -> tuple[tuple
     return tuple((check_topic(topic), check_group(group)) for topic, group in groups.items())
 
 
+def _full_name(task: Definition) -> str:
+    """Return the module and name of a task's function. A script's module has the name under which it is imported."""
+    module = getattr(task.function, "__module__", "")
+    if module in ("__main__", "__mp_main__"):
+        spec, path = getattr(sys.modules[module], "__spec__", None), getattr(sys.modules[module], "__file__", "")
+        module = spec.name if spec is not None else Path(path).stem
+    return f"{module}.{task.name}"
+
+
 class TaskWorker:
     """One task in one running application."""
 
@@ -149,6 +160,7 @@ class TaskWorker:
         self._task = task
         self._client = client
         self._results = ResultWriter(client, task.results_topic_in(client))
+        client.instance.task_functions[task.settings.group] = _full_name(task)
 
     @staticmethod
     def needed_rights(task: Definition) -> Iterator[tuple[str, str]]:

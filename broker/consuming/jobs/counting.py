@@ -106,6 +106,7 @@ class JobCounts:
             oldestMs=min(times, default=0),
             perSecond=self._statistics.finished_per_s(reader.topic, reader.group),
             workers=tuple(self._members.consumer_ids(reader.group)),
+            functions=tuple(self._members.tasks(reader.group)),
         )
 
     async def _dead(self, reader: Reader, budget: ScanBudget) -> int:

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from typing import Any, Final, Self
 
+from msgspec import UNSET, UnsetType
+
 from trimq.errors import ProtocolError
 from trimq.message.tags import EXPRESSION_MAX, tags_code, tags_in
 from trimq.wire.body.base import I32, I64, Body, decode_body
@@ -135,6 +137,8 @@ class ConsumerData(Body, frozen=True, kw_only=True):
     groupName: str
     messageModel: str = "CLUSTERING"
     subscriptionDataSet: list[SubscriptionData] = []
+    task: str | UnsetType = UNSET
+    """trimq extension: the module and name of the function whose jobs this member runs."""
     unitMode: bool = False
 
 
@@ -183,6 +187,7 @@ class _RawConsumer(Body, frozen=True, kw_only=True):
     consumeType: str | int | None = None
     messageModel: str | int | None = None
     subscriptionDataSet: list[RawSubscription] | None = None
+    task: str | None = None
     unitMode: bool | None = None
 
     def clean(self) -> ConsumerData:
@@ -192,6 +197,7 @@ class _RawConsumer(Body, frozen=True, kw_only=True):
             groupName=self.groupName,
             messageModel=_enum(self.messageModel, MESSAGE_MODELS, MESSAGE_MODELS[1]),
             subscriptionDataSet=[each.clean() for each in self.subscriptionDataSet or ()],
+            task=self.task[:NAME_MAX] if self.task else UNSET,
             unitMode=bool(self.unitMode),
         )
 

@@ -136,6 +136,7 @@ class TaskRow(Body, frozen=True, kw_only=True, omit_defaults=True):
     """Since when its oldest job has been due, or 0."""
     perSecond: float = 0.0
     workers: tuple[str, ...] = ()
+    functions: tuple[str, ...] = ()
 
 
 class TaskRows(Body, frozen=True, kw_only=True):

@@ -53,6 +53,8 @@ class HeartbeatResponse(Header, frozen=True, kw_only=True):
     sub_change: bool = msgspec.field(name="IS_SUB_CHANGE", default=True)
     conflicts: str | None = None
     """trimq extension: a JSON object that describes subscription conflicts in the client's consumer groups."""
+    clashes: str | None = None
+    """trimq extension: a JSON object that lists the functions of those groups whose members run different tasks."""
 
 
 class UnregisterClientHeader(Header, frozen=True, kw_only=True):
