@@ -75,16 +75,29 @@ class ClientSession(Session):
         await self._require_running(lambda broker: cluster in (None, broker.cluster), topic)
 
     async def _require_running(self, is_needed: Callable[[BrokerData], bool], topic: str = "") -> None:
-        """Raise `NoRoute` for replica groups that are down. Like a send, first wait for those that may be restarting.
+        info = await self._after_restarts(is_needed, topic=topic)
+        if down := [name for name, broker in info.missing.items() if is_needed(broker)]:
+            raise group_is_down(*down)
 
-        The client's timeout counts from the start of the outage, so that the calls in a long one fail at once.
+    async def _after_restarts(
+        self, is_needed: Callable[[BrokerData], bool], name: str | None = None, *, topic: str
+    ) -> ClusterInfo:
+        """Return the replica groups. Like a send, first wait for those that are needed and may be restarting.
+
+        If none runs, all are needed. The client's timeout counts from the start of the outage, so that the calls in a
+        long one fail at once.
         """
-        timeout_ms = 1000 * self._instance.default_timeout
-        deadline = deadline_for(self._instance.default_timeout)
-        while down := [each for each in (await self.cluster(topic=topic)).missing.values() if is_needed(each)]:
-            is_recent = all(isinstance(each.downMs, int) and each.downMs < timeout_ms for each in down)
-            if not is_recent or skips_failures() or anyio.current_time() + POLL_S >= deadline:
-                raise group_is_down(*(each.brokerName for each in down))
+        timeout_s = self._instance.default_timeout
+        deadline = deadline_for(timeout_s)
+        while True:
+            info = await super().cluster(name, topic=topic)
+            self._down = (self._down | info.missing.keys()) - info.brokerAddrTable.keys()
+            for group, broker in info.brokerAddrTable.items():
+                self._instance.routes.group(group).routed(dict(broker.brokerAddrs))
+            down_ms = [each.downMs for each in info.missing.values() if is_needed(each) or not info.brokerAddrTable]
+            is_restart = down_ms and all(isinstance(each, int) and each < 1000 * timeout_s for each in down_ms)
+            if not is_restart or skips_failures() or anyio.current_time() + POLL_S >= deadline:
+                return info
             await anyio.sleep(POLL_S)
 
     async def request_namesrv(
@@ -97,11 +110,7 @@ class ClientSession(Session):
         return response
 
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
-        info = await super().cluster(name, topic=topic)
-        self._down = (self._down | info.missing.keys()) - info.brokerAddrTable.keys()
-        for group, broker in info.brokerAddrTable.items():
-            self._instance.routes.group(group).routed(dict(broker.brokerAddrs))
-        return info
+        return await self._after_restarts(lambda _: False, name, topic=topic)
 
 
 class AdminBase:
