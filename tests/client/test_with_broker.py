@@ -279,6 +279,7 @@ def test_manual_pulls(backend: str, namesrv: str, fresh: Names) -> None:
             async with mq.producer() as producer:
                 queue, other = await producer.queues(topic)
                 await producer.send_batch([trimq.Message(topic=topic, body=b"%d" % n) for n in range(40)], queue=queue)
+                await anyio.sleep(0.01)  # store times are in milliseconds
                 middle = datetime.now(UTC)
                 await anyio.sleep(0.01)
                 await producer.send(trimq.Message(topic=topic, body=b"late"), queue=other)

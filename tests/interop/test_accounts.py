@@ -173,12 +173,12 @@ def test_trimq_client_logs_in(how: str, tmp_path: Path, monkeypatch: pytest.Monk
     read: set[str] = set()
 
     async def work(cluster: LocalCluster, killer: Killer) -> None:
-        numbers = iter(range(MESSAGES))
+        numbers, one_at_a_time = iter(range(MESSAGES)), trio.CapacityLimiter(1)
 
         async def send() -> None:
             for number in numbers:
                 if number and number % (MESSAGES // (KILLS + 1)) == 0 and killer.kills < KILLS:
-                    await trio.to_thread.run_sync(killer.kill)
+                    await trio.to_thread.run_sync(killer.kill, limiter=one_at_a_time)
                 await mq.send("ours", f"body-{number}")
 
         async def take(message: trimq.Received) -> None:

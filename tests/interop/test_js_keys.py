@@ -69,10 +69,6 @@ def test_keys_select_the_same_queues(name):
     own = [pick_by_key(queues, key) for key in KEYS]
 
     assert [number for _, number in places["logical"]] == [pick_by_key(range(6), key) for key in KEYS]
-    if outage.down and outage.restarts_name_servers:  # nobody knows that group's queues
-        assert places["strict"] == places["compacted"] == [None] * len(KEYS)
-        assert set(places["plain"]) <= set(running)
-    else:
-        assert places["strict"] == places["compacted"] == own
-        moved = [queue if queue in running else pick_by_key(running, key) for key, queue in zip(KEYS, own, strict=True)]
-        assert places["plain"] == moved
+    assert places["strict"] == places["compacted"] == own
+    moved = [queue if queue in running else pick_by_key(running, key) for key, queue in zip(KEYS, own, strict=True)]
+    assert places["plain"] == moved
