@@ -49,6 +49,7 @@ from broker.consuming.backlog import Backlog
 from broker.consuming.clients import ClientProcessor, Housekeeping
 from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
 from broker.consuming.consumers import ConsumerProcessor
+from broker.consuming.copies import PositionImports
 from broker.consuming.cursor import Cursors
 from broker.consuming.delayed import DelayedMessages
 from broker.consuming.deleted_retries import DeletedRetries
@@ -65,6 +66,7 @@ from broker.consuming.long_poll import HoldTable, LongPolling
 from broker.consuming.lost_tail import LostTail
 from broker.consuming.offset_resets import OffsetResets
 from broker.consuming.offsets import OffsetCommits
+from broker.consuming.other_filters import OtherFilters
 from broker.consuming.pending_offsets import PendingCollector
 from broker.consuming.pop.acks import AckProcessor
 from broker.consuming.pop.handles import Handles
@@ -82,7 +84,9 @@ from broker.consuming.redrive import RedriveMarks
 from broker.consuming.relayed import RelayedDeliveries
 from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
+from broker.consuming.starts import Starts
 from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.takeovers import Takeovers
 from broker.consuming.unfinished import Unfinished
 from broker.crashes import Crashes
 from broker.deferred.cron_schedules import CronSchedules
@@ -235,6 +239,7 @@ class Wiring:
         self.queues = Queues(context, owners)
         self.recovered = self._add(RecoveredEnds(admission, store))
         self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access, self.recovered))
+        self.starts = Starts(admission, self.subscriptions, self.recovered)
 
     def _add(self, component: C) -> C:
         self._components.append(component)
@@ -254,12 +259,15 @@ class Wiring:
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
         cursors = add(Cursors(admission, queues, self.subscriptions.latest_mode))
-        rewind = add(RecoveryRewind(admission, replicator, queues, self.subscriptions, cursors, self.recovered))
+        rewind = add(
+            RecoveryRewind(admission, replicator, queues, self.subscriptions, self.starts, cursors, self.recovered)
+        )
         backlog = Backlog(
             state,
             store.queues,
             queues,
             self.subscriptions,
+            self.starts,
             DelayedMessages(state, store, is_retry),
             cursors,
         )
@@ -491,7 +499,13 @@ class Wiring:
         add, forwarder = self._add, replicator.forwarder
         members = add(
             GroupMembers(
-                config, state, admission, replicator, clients, Departures(forwarder, trio.current_time, INHERIT_S)
+                config,
+                state,
+                admission,
+                replicator,
+                clients,
+                Departures(forwarder, trio.current_time, INHERIT_S),
+                OtherFilters(clients, counters),
             )
         )
         notices = PrefetchNotices(state, clients, subscriptions)
@@ -520,6 +534,7 @@ class Wiring:
         leases = add(Leases(admission, members))
 
         survived = add(RecoveredEnds(admission, store, SURVIVED_TO))
+        epochs = Epochs(admission, replicator, store)
         lost_tail = add(LostTail(admission, replicator, queues, rewind, survived))
         commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions, rewind, lost_tail))
         pending = add(PendingCollector(admission, replicator, forwarder, lost_tail.check))
@@ -529,7 +544,7 @@ class Wiring:
 
         holds = add(HoldTable(total_max=config.held_pulls_max))
         redirect = Redirect(config, state, replicator, self.env.memory_bytes)
-        epochs = Epochs(admission, replicator, store)
+        takeovers = add(Takeovers(admission, clients, cursors, self.starts, commits))
         pulls = add(
             PullProcessor(
                 config,
@@ -546,6 +561,8 @@ class Wiring:
                 pools.remote,
                 redirect,
                 epochs,
+                members,
+                takeovers,
             )
         )
         add(LongPolling(holds, pulls.resume))
@@ -569,6 +586,7 @@ class Wiring:
                 counters,
                 queues,
                 subscriptions,
+                self.starts,
                 cursors,
                 add(KeyOrder(cursors, queues)),
                 pops.waking.full,
@@ -592,6 +610,7 @@ class Wiring:
             )
         )
         add(RedriveMarks(admission, queues))
+        add(PositionImports(admission, queues, cursors))
         lite = add(
             LiteProcessor(
                 config,
@@ -622,6 +641,7 @@ class Wiring:
             cursors,
             lambda: store.log.lineage,
             epochs,
+            queues,
         )
         jobs = JobRequests(
             config,
@@ -661,11 +681,13 @@ class Wiring:
                     clients,
                     queues,
                     subscriptions,
+                    self.starts,
                     members,
                     leases,
                     pending,
                     leaderless,
                     cursors,
+                    takeovers,
                 )
             ),
             holds=holds,
@@ -800,9 +822,10 @@ class Wiring:
                 consuming.commits,
                 statistics,
                 backlog,
+                consuming.cursors,
             )
         )
-        add(OffsetAdmin(config, state, admission, queues, subscriptions, reach, consuming.resets))
+        add(OffsetAdmin(config, state, admission, queues, subscriptions, self.starts, reach, consuming.resets))
         add(
             ClientAdmin(
                 config,

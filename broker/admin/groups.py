@@ -65,6 +65,7 @@ from trimq.wire.signature import unsigned
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
+    from broker.consuming.starts import Starts
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable, Consumer, ProducerMember
@@ -260,6 +261,7 @@ class OffsetAdmin(Component):
         admission: Admission,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        starts: Starts,
         reach: ClientReach,
         resets: OffsetResets,
     ) -> None:
@@ -268,6 +270,7 @@ class OffsetAdmin(Component):
         self._admission = admission
         self._queues = queues
         self._subscriptions = subscriptions
+        self._starts = starts
         self._reach = reach
         self._resets = resets
 
@@ -295,7 +298,7 @@ class OffsetAdmin(Component):
             if forced:
                 targets[key] = target
             elif (held := self._state.offsets.get(group.gid, key)) is None:
-                start = await self._subscriptions.find_start(group.name, queue)
+                start = await self._starts.find(group.name, queue)
                 targets[key] = target if start is None else min(target, max(start, queue.bounds()[0]))
             elif target < held:
                 targets[key] = target
@@ -332,9 +335,9 @@ class OffsetAdmin(Component):
         targets = {key: offset for key, offset in offsets.items() if tid_of(key) in tids}
         for topic in topics:
             for queue in self._queues.served(topic):
-                if (start := await self._subscriptions.find_start(source.name, queue)) is not None:
+                if (start := await self._starts.find(source.name, queue)) is not None:
                     targets.setdefault(queue.key, max(start, queue.bounds()[0]))
-        await self._resets.apply(target, targets, request.reply.peer)
+        await self._resets.apply(target, targets, request.reply.peer, like=source)
         return request.success()
 
     def _holds_retries(self, topic: Topic, group: GroupInfo) -> bool:

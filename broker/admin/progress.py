@@ -8,11 +8,13 @@ from functools import partial
 from operator import attrgetter
 
 import trio
+from msgspec.structs import replace
 
 from broker.accounts import TOPIC
 from broker.auth.rights import CONSUME_STATS, INSPECT, see_group, see_progress
 from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, QueueBacklog
+from broker.consuming.cursor import Cursors
 from broker.consuming.filter_counts import ScanBudget
 from broker.consuming.offsets import OffsetCommits
 from broker.consuming.subscriptions import SubscriptionRegistry
@@ -44,6 +46,7 @@ __all__ = ["ProgressAdmin"]
 
 TIMES_MAX = 256
 """The maximum number of queues in a response whose last consumed time is looked up. The rest report 0."""
+PAIR_BYTES = 24
 ROW_BYTES = 180
 """The size of one queue's row in a response, excluding its names."""
 _NO_GID = -1
@@ -68,7 +71,9 @@ class ProgressAdmin(Component):
         commits: OffsetCommits,
         statistics: Statistics,
         backlog: Backlog,
+        cursors: Cursors,
     ) -> None:
+        self._cursors = cursors
         self._config = config
         self._state = state
         self._store = store
@@ -129,12 +134,20 @@ class ProgressAdmin(Component):
                     page.size += ROW_BYTES
                 else:
                     rows = await self._rows(group, info, budget, lookups)
+                    if request.ext.get("positions") == "true":
+                        rows = self._with_progress(group, info, rows)
+                        page.size += PAIR_BYTES * sum(row.progress.pairs for row in rows.values() if row.progress)
                     found.add(group.name, ConsumeStats(offsetTable=rows))
                     page.size += self._size(info, rows)
                 await trio.lowlevel.checkpoint()
             if page.ext:
                 break
         return request.success(page.ext, body=found.to_json())
+
+    def _with_progress(self, group: GroupInfo, info: Topic, rows: dict[MQ, OffsetWrapper]) -> dict[MQ, OffsetWrapper]:
+        """An offset may be a moment older than the progress. All after it that is finished by now is then listed."""
+        cursors = {mq: self._cursors.applied(group.gid, key_of(info.tid, mq.queueId)) for mq in rows}
+        return {mq: replace(row, progress=cursors[mq].progress_after(row.consumerOffset)) for mq, row in rows.items()}
 
     def _size(self, info: Topic, rows: Sized) -> int:
         return max(1, len(rows)) * (ROW_BYTES + len(info.name) + len(self._config.broker_name))

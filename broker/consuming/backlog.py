@@ -34,6 +34,7 @@ from trimq.message.imports import redrive_group
 
 if TYPE_CHECKING:
     from broker.consuming.cursor import Cursors
+    from broker.consuming.starts import Starts
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.metadata.groups import GroupInfo
     from broker.metadata.state import GroupState
@@ -114,12 +115,14 @@ class Backlog:
         index: QueueIndex,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        starts: Starts,
         delayed: DelayedRetries,
         cursors: Cursors,
     ) -> None:
         self._state = state
         self._queues = queues
         self._subscriptions = subscriptions
+        self._starts = starts
         self._delayed = delayed
         self._cursors = cursors
         self._filters = FilterCache()
@@ -148,11 +151,11 @@ class Backlog:
 
         For the group's own retry topic, `origins` limits the count to the retries of those topics.
         """
-        subscription, since_ms = self._subscription(group, topic)
+        subscription = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
         async for queue in Sliced(self._queues.served(topic), 64):
-            start = await self._start(group, queue, subscription, budget, since_ms)
+            start = await self._start(group, queue, budget)
             first = max(start, queue.bounds()[0])
             if start < queue.bounds()[1] - queue.tail.bounds()[1]:  # before the present physical queue
                 first = max(first, await _first_offset(queue, budget))
@@ -185,8 +188,8 @@ class Backlog:
             groups = self._state.groups.among(redrivers.union(each.gid for each in readers))
             owed: dict[str, int] = {}
             for group in groups:
-                subscription, since_ms = self._subscription(group, topic)
-                start = await self._start(group, queue, subscription, budget, since_ms)
+                subscription = self._subscription(group, topic)
+                start = await self._start(group, queue, budget)
                 wanted = self._filter(group, topic, subscription)
                 owed[group.name] = (await self._of_queue(group, queue, wanted, start, (first, end), budget)).pending
             most = max(owed.values(), default=_between(queue, first, end))
@@ -201,21 +204,19 @@ class Backlog:
         sources = await self._subscriptions.topics(group) if (group := groups.get(owner)) is not None else ()
         return any(each.is_kept for each in sources)
 
-    def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, int | None]:
-        """Return the subscription that applies, and the time at which its queues start if a pattern decides that."""
+    def _subscription(self, group: GroupInfo, topic: Topic) -> Subscription:
         found = self._subscriptions.get(group, topic) or self._subscriptions.by_pattern(group, topic.name)
-        return found or Subscription(), self._subscriptions.pattern_time(group.name, topic)
+        return found or Subscription()
 
-    async def _start(
-        self, group: GroupInfo, queue: Queue, subscription: Subscription, budget: ScanBudget, since_ms: int | None
-    ) -> int:
+    async def _start(self, group: GroupInfo, queue: Queue, budget: ScanBudget) -> int:
+        """Where the consumer will choose the start, every message counts."""
         committed = self._state.offsets.get(group.gid, queue.key)
         if committed is not None:
             return committed
-        if since_ms is None:
-            return subscription.start_of(queue.number) or 0
-        starts = self._subscriptions.pattern_starts
-        return await starts.find(queue, since_ms) if budget.reads else starts.known(queue, since_ms) or 0
+        if budget.reads:
+            with suppress(Refused):  # a former owner of the queue is down
+                return await self._starts.find(group.name, queue) or 0
+        return self._starts.at_worst(group.name, queue) or 0
 
     def _filter(self, group: GroupInfo, topic: Topic, subscription: Subscription) -> RecordFilter | None:
         """Return the filter to count with, or None if every message counts."""

@@ -38,6 +38,7 @@ from itertools import takewhile
 import trio
 
 from broker.config import BrokerConfig
+from broker.consuming.other_filters import OtherFilters
 from broker.consuming.silence import STEP_S, Client, Silence
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
 from broker.log.admission import Admission
@@ -219,7 +220,9 @@ class GroupMembers(Component):
         replicator: RaftReplicator,
         clients: ClientTable,
         departures: Departures,
+        filters: OtherFilters,
     ) -> None:
+        self.filters = filters
         self._config = config
         self._state = state
         self._admission = admission
@@ -242,6 +245,8 @@ class GroupMembers(Component):
         """The consumer groups with a pending notification."""
         self._wait = trio.Event()
         self._conflicts: dict[str, dict[str, tuple[str, ...]]] = {}
+        self.in_conflict = self._conflicts.keys()
+        """Includes every group whose members subscribe differently."""
         self._outdated: set[str] = set()
         """The groups whose conflicts may have ended with a member's departure."""
         self._doubled: frozenset[str] = frozenset()
@@ -414,11 +419,15 @@ class GroupMembers(Component):
         ]
         found = self._clients.consumer_group(group)
         ids = {each for each in self._doubled if len(found.with_id(each)) > 1} if found is not None else set()
-        return declared + [
-            f"client id {each} is used by several clients, so they read the same queues and other queues have no "
-            "consumer"
-            for each in sorted(ids)
-        ]
+        return (
+            declared
+            + self.filters.warnings(group)
+            + [
+                f"client id {each} is used by several clients, so they read the same queues and other queues have no "
+                "consumer"
+                for each in sorted(ids)
+            ]
+        )
 
     def check_duplicate_ids(self) -> None:
         """Log a warning for each newly duplicated client id. Called periodically."""

@@ -14,7 +14,9 @@ from broker.consuming.consumer_groups import GroupMembers, Leases
 from broker.consuming.cursor import Cursors
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.pending_offsets import PendingCollector
+from broker.consuming.starts import Starts
 from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.takeovers import Takeovers
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.requests import no_such_queue
@@ -59,12 +61,15 @@ class ConsumerProcessor(Component):
         clients: ClientTable,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        starts: Starts,
         members: GroupMembers,
         leases: Leases,
         pending: PendingCollector,
         leaderless: Leaderless,
         cursors: Cursors,
+        takeovers: Takeovers,
     ) -> None:
+        self._takeovers = takeovers
         self._config = config
         self._state = state
         self._admission = admission
@@ -72,6 +77,7 @@ class ConsumerProcessor(Component):
         self._clients = clients
         self._queues = queues
         self._subscriptions = subscriptions
+        self._starts = starts
         self._cursors = cursors
         self._members = members
         self._leases = leases
@@ -100,6 +106,7 @@ class ConsumerProcessor(Component):
         If there is none, return the start offset if the broker decides it, and otherwise QUERY_NOT_FOUND.
         """
         header = QueryOffsetHeader.from_ext(request.ext)
+        self._takeovers.asked(request.reply, header.topic, header.queue_id)
         alone = self._leaderless.alone
         if not alone:
             await self._subscriptions.adopt(header.consumer_group, header.topic)
@@ -121,9 +128,7 @@ class ConsumerProcessor(Component):
         ext = {"provisional": "true"} if alone else {}
         if queue is not None:
             try:
-                start = await self._subscriptions.find_start(header.consumer_group, queue)
-                if start != 0 and header.set_zero_if_not_found and await queue.is_young(header.consumer_group):
-                    start = 0
+                start = await self._starts.find(header.consumer_group, queue, takes_young=header.set_zero_if_not_found)
             except (StoreError, OSError) as error:
                 raise Refused(
                     ResponseCode.SYSTEM_ERROR, f"cannot read the index of topic {header.topic}, try again: {error}"
@@ -133,9 +138,8 @@ class ConsumerProcessor(Component):
                 if start == 0 or header.set_zero_if_not_found:
                     return request.success(OffsetResponse(offset=offset, provisional=alone, uncommitted=True).to_ext())
                 ext["start"] = str(offset)  # trimq's client may have an earlier start
-            elif self._replicator.admitting:
-                start = self._subscriptions.recovered_start(header.consumer_group, queue)
-                ext |= {} if start is None else {"start": str(start)}
+            elif (latest := self._starts.after_loss(header.consumer_group, queue)) is not None:
+                ext["start"] = str(latest)
         raise Refused(
             ResponseCode.QUERY_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first", ext
         )
@@ -157,6 +161,7 @@ class ConsumerProcessor(Component):
     async def max_offset(self, request: Request) -> bytes:
         """Return the offset after a queue's last message."""
         header = GetMaxOffsetHeader.from_ext(request.ext)
+        self._takeovers.asked(request.reply, header.topic, header.queue_id)
         await self._barrier()
         queue = self._queue(header.topic, header.queue_id)
         return request.success(OffsetResponse(offset=queue.bounds()[1]).to_ext())
@@ -176,6 +181,7 @@ class ConsumerProcessor(Component):
     async def search_offset(self, request: Request) -> bytes:
         """Find the offset in a queue for a store time."""
         header = SearchOffsetHeader.from_ext(request.ext)
+        self._takeovers.asked(request.reply, header.topic, header.queue_id)
         queue = self._queue(header.topic, header.queue_id)
         upper = header.boundary_type.upper() == "UPPER"
         offset = await queue.offset_at(header.timestamp, upper=upper)

@@ -26,7 +26,7 @@ from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
 from broker.log.steady_time import stored_shift_ms
 from broker.metadata import legacy
-from broker.metadata.holds import HOLDS, Hold
+from broker.metadata.holds import HOLDS, IMPORTED, Hold
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopDone, queue_of, tid_of
@@ -34,7 +34,7 @@ from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
 from broker.metadata.skips import NO_SKIPS, SKIPS, Cause, Skip, Skips, gaps, runs
 from broker.topics.chained import ChainedQueue
-from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX, Delay, QueueProgress, includes, union
+from trimq.wire.body.holds import COPIED_PAIRS_MAX, NO_PROGRESS, PAIRS_MAX, Delay, QueueProgress, includes, union
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -469,11 +469,19 @@ class Cursor:
 
     @property
     def holder(self) -> str:
-        """The client id of the push consumer that has this queue's hold or lock, or "". It may be dead."""
+        """The client id of the push consumer that has this queue's hold, lock or a loan, or "". It may be dead."""
         hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
         if hold is not None and hold.client and not hold.is_abandoned:
             return hold.client
+        if hold is not None and self.lent:
+            return hold.loans[0].client
         return self._tables.locks.owner(self.gid, self.key) or ""
+
+    @property
+    def lent(self) -> tuple[int, ...]:
+        """The messages that still run at push consumers which have released the queue."""
+        hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
+        return hold.lent(self._all.steady_time()) if hold is not None and hold.loans else ()
 
     def failures(self, offsets: Sequence[int]) -> dict[int, int]:
         """Return the attempts that have failed in place, under pop or push, for those messages that have any."""
@@ -499,7 +507,7 @@ class Cursor:
         retried = {at for at in self.offsets() if at not in batch and self._has_failed(at)}
         unfinished = [*(at for at in self.offsets() if at >= head and at not in retried), self._leases.next]
         gaps = [(at + 1, end) for at, end in pairwise(unfinished) if at + 1 < end]
-        progress = replace(progress, finished=union([*progress.finished, *gaps])[:PAIRS_MAX])
+        progress = replace(progress, finished=union([*progress.finished, *gaps]))
         if (left_ms := lease.until_ms - self._all.steady_time()) > 0:
             due_ms = self._all.wall_time_of(lease.until_ms)
             progress = replace(progress, delayed=Delay(offset=head, due_ms=due_ms, length_ms=left_ms))
@@ -683,7 +691,7 @@ class Cursor:
         hold, progress = self._tables.rows.get(HOLDS, (self.gid, self.key)) or Hold(), self.pushed
         needed = [each for each in progress.finished if each[1] > (self.committed or 0)]
         progress = replace(progress, finished=union([*needed, (offset, offset + 1)]))
-        if progress.pairs > PAIRS_MAX:
+        if progress.pairs > (COPIED_PAIRS_MAX if hold.token == IMPORTED else PAIRS_MAX):
             return False
         change.ops.append(HOLDS.put((self.gid, self.key), replace(hold, offset=self.committed or 0, progress=progress)))
         return True
@@ -860,6 +868,40 @@ class Cursor:
             last = max(blocking.values(), key=lambda lease: lease.until_ms)
             self._all.start_timer(self.gid, self.key, last, [*blocking], grace_s)
         return bool(blocking)
+
+    # --- copying
+
+    def progress_after(self, offset: int) -> QueueProgress:
+        """Return what the group has finished and tried from an offset on, in whichever mode, for `import_ops`."""
+        if self._is_lite:  # a message without a lease may be in a lite topic that nobody has subscribed to yet
+            return NO_PROGRESS
+        unfinished, _ = self.backlog(offset, self.next)
+        popped = gaps(offset, self.next, runs(unfinished))
+        finished = union([*popped, *((max(first, offset), end) for first, end in self.pushed.finished if end > offset)])
+        attempts = {at: attempt for at, attempt in self.pushed.attempts if at >= offset and not includes(finished, at)}
+        head = self.first_ordered
+        for at in unfinished:
+            lease = self.lease(at) or _UNDELIVERED
+            has_failed = lease.state is LeaseState.FAILED and (at == head or not lease.is_in_batch)
+            if (attempt := lease.failures + has_failed + 1) > attempts.get(at, 1):
+                attempts[at] = attempt
+        most = COPIED_PAIRS_MAX // 2
+        return QueueProgress(finished=finished[:most], attempts=tuple(sorted(attempts.items()))[:most])
+
+    def import_ops(self, offset: int, progress: QueueProgress, *, follows_reset: bool = False) -> list[Op]:
+        """Return the ops that give a group at this offset the result of another's `progress_after`."""
+        place = self.gid, self.key
+        hold = self._tables.rows.get(HOLDS, place) or Hold()
+        progress = QueueProgress(finished=progress.finished, attempts=tuple(sorted(dict(progress.attempts).items())))
+        if not self._all.has_states or progress == (NO_PROGRESS if follows_reset else hold.progress_at(offset)):
+            return []
+        hold = hold.after_reset() if follows_reset else hold
+        token = hold.token if hold.client else IMPORTED
+        ops: list[Op] = [HOLDS.put(place, replace(hold, token=token, offset=offset, progress=progress, loans=()))]
+        if self._all.has_history and not follows_reset:  # how those messages have ended is not known here
+            unclear = [(first, end, Cause.UNCLEAR) for first, end in progress.finished]
+            ops.append(SKIPS.put(place, self.skips.excluding(offset, 1 << 62).including(unclear)))
+        return ops
 
     # --- moving with a logical queue
 

@@ -11,7 +11,7 @@ send-back has its position and a *stamp* of the log and epoch. The consumer send
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Final
+from typing import Final, TypeGuard
 
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_7, Op
@@ -23,7 +23,7 @@ from broker.topics.queue import Queue
 from trimq.message.record import iter_records
 from trimq.wire.body.holds import Stamps
 
-__all__ = ["Epochs"]
+__all__ = ["Epochs", "is_known"]
 
 EPOCHS_KEPT: Final = 32
 
@@ -31,6 +31,11 @@ EPOCHS_KEPT: Final = 32
 def _latest(tables: Tables) -> int:
     known = tables.rows.single(EPOCHS)
     return known[-1][0] if known else 0
+
+
+def is_known(epoch: int | None) -> TypeGuard[int]:
+    """Return whether a reader has said in which epoch its offset is valid."""
+    return epoch is not None and epoch >= 0
 
 
 class Epochs:
@@ -83,6 +88,12 @@ class Epochs:
 
     def _is_own(self, stamp: str) -> bool:
         return stamp.startswith(f"{self._store.log.lineage:x}:")
+
+    async def has_survived(self, epoch: int, queue: Queue, offset: int) -> bool:
+        """Return whether the messages before an offset are still those of that epoch. Raises like `end_of`."""
+        if self.current != _latest(self._admission.view.tables) or epoch > self.current:
+            return False  # unknown until the first entry of the term is applied
+        return epoch == self.current or offset <= await self.end_of(epoch, queue)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

@@ -4,7 +4,9 @@
   without a release is a crash.
 - A *keep* stores the holder's offset and progress, unless the group was reset or the log has lost what the holder
   read or sent back. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
-- A *release* stores the same, and frees the queue.
+- A *release* stores the same, and frees the queue. The messages that still run stay with the consumer, as a *loan*.
+  A consumer that cannot borrow them is refused until that ends.
+- A *settle* renews a loan, and says which of its messages are finished or given back. A keep learns that.
 - A change that arrives after its consumer's release or refusal does not acquire the queue, since nobody would read it.
   Only the leader that has seen the release or refusal can tell.
 
@@ -18,10 +20,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from broker.metadata.holds import Hold
-from trimq.wire.body.holds import NO_PROGRESS, HoldChange, HoldRequest, HoldResult, QueueProgress, Stamps
+from broker.metadata.holds import LOAN_MS, Hold, Loan
+from trimq.wire.body.holds import (
+    NO_PROGRESS,
+    HoldChange,
+    HoldRequest,
+    HoldResult,
+    QueueProgress,
+    Stamps,
+    includes,
+    union,
+)
 
-__all__ = ["Decision", "QueueFacts", "decide", "reached_by"]
+__all__ = ["Decision", "QueueFacts", "after_restart", "decide", "reached_by"]
 
 
 class QueueFacts(NamedTuple):
@@ -43,6 +54,8 @@ class QueueFacts(NamedTuple):
     """Whether the log may have lost the retry or dead letter of a message that the change lists as finished."""
     stamps: Stamps
     """Those of the change and the hold whose copies a failure could still lose. The next holder inherits them."""
+    now_ms: int = 0
+    """The steady time."""
 
 
 class Decision(NamedTuple):
@@ -57,6 +70,8 @@ class Decision(NamedTuple):
 
 def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decision:
     """Return the response to one change, and what to store for it."""
+    if change.action == "settle":
+        return _settle(request, change, facts)
     hold = facts.hold
     if hold is None:  # it is new, or was deleted under a running consumer
         hold = Hold(token=request.token, resets=change.resets or 0)
@@ -69,7 +84,7 @@ def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decis
         return Decision(HoldResult(mq=change.mq, status="refused", holder=hold.client))
     if change.action != "take":
         return _store(request, change, hold, facts)
-    if facts.is_overtaken or facts.is_in_ordered_pop:
+    if facts.is_overtaken or facts.is_in_ordered_pop or (hold.lent(facts.now_ms) and not request.borrows):
         return Decision(HoldResult(mq=change.mq, status="refused"))
     return _take(request, change, hold, facts)
 
@@ -94,6 +109,7 @@ def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFact
         offset=facts.committed or 0,
         progress=progress,
     )
+    progress = replace(progress, lent=hold.lent(facts.now_ms))
     result = HoldResult(
         mq=change.mq, status="held", resets=hold.resets, offset=facts.committed, progress=progress, stamps=facts.stamps
     )
@@ -111,6 +127,7 @@ def _after_crash(progress: QueueProgress, end: int) -> QueueProgress:
 
 
 def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> Decision:
+    is_repeat = (hold.token, hold.serial) == (request.token, change.serial)
     hold = replace(hold, client=request.clientId, token=request.token, is_abandoned=False, serial=change.serial)
     result = HoldResult(mq=change.mq, status="held", resets=hold.resets)
     if change.action == "release":
@@ -119,7 +136,7 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         return Decision(result, hold)
     if _is_outdated(change, hold, facts):
         if change.action == "keep":
-            progress = hold.progress_at(facts.committed)
+            progress = replace(hold.progress_at(facts.committed), lent=hold.lent(facts.now_ms))
             result = replace(
                 result, status="moved", offset=facts.committed or 0, progress=progress, stamps=facts.stamps
             )
@@ -127,8 +144,53 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
     offset = change.offset
     if not facts.may_lower:
         offset = max(offset, facts.committed or 0)
-    hold = replace(hold, reset_pending=False, offset=offset, progress=change.progress, stamps=facts.stamps)
+    progress, loans = replace(change.progress, lent=()), _still_needed(hold.loans, change, facts.now_ms)
+    if change.action == "release" and change.progress.lent and not is_repeat:
+        loan = Loan(client=request.clientId, token=request.token, serial=change.serial, until_ms=facts.now_ms + LOAN_MS)
+        loans += (replace(loan, running=change.progress.lent),)
+    hold = replace(hold, reset_pending=False, offset=offset, progress=progress, stamps=facts.stamps, loans=loans)
+    if change.action == "keep" and loans:
+        finished = union([(at, at + 1) for loan in loans for at in loan.finished])
+        news = QueueProgress(finished=finished, lent=hold.lent(facts.now_ms))
+        result = replace(result, progress=news, stamps=facts.stamps)
     return Decision(result, hold, offset)
+
+
+def _still_needed(loans: tuple[Loan, ...], change: HoldChange, now_ms: int) -> tuple[Loan, ...]:
+    """Return the loans without what has timed out, and without what the holder knows to be finished."""
+
+    def unknown(offsets: tuple[int, ...]) -> tuple[int, ...]:
+        return tuple(at for at in offsets if at >= (change.offset or 0) and not includes(change.progress.finished, at))
+
+    left = (replace(loan, running=loan.running_at(now_ms), finished=unknown(loan.finished)) for loan in loans)
+    return tuple(loan for loan in left if loan.running or loan.finished)
+
+
+def _settle(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decision:
+    """A loan only shrinks, so a settle that was delayed changes nothing."""
+    hold = facts.hold or Hold()
+    loan = next((each for each in hold.loans if (each.token, each.serial) == (request.token, change.serial)), None)
+    if loan is None:
+        return Decision(HoldResult(mq=change.mq, status="refused"))
+    finished = () if facts.may_lack_copies else change.progress.finished
+    settled = replace(
+        loan,
+        running=tuple(at for at in loan.running_at(facts.now_ms) if at in change.progress.lent),
+        finished=(*loan.finished, *(at for at in loan.running if includes(finished, at))),
+        until_ms=facts.now_ms + LOAN_MS,
+    )
+    loans = tuple(settled if each is loan else each for each in hold.loans)
+    return Decision(HoldResult(mq=change.mq, status="held"), replace(hold, loans=loans, stamps=facts.stamps))
+
+
+def after_restart(request: HoldRequest, hold: Hold) -> Hold:
+    """Return a hold without what earlier processes with the requester's client id have left unreleased."""
+
+    def is_earlier(owner: Hold | Loan) -> bool:
+        return owner.client == request.clientId and owner.token != request.token
+
+    loans = tuple(replace(loan, running=()) if is_earlier(loan) else loan for loan in hold.loans)
+    return replace(hold, is_abandoned=hold.is_abandoned or is_earlier(hold), loans=loans)
 
 
 def reached_by(hold: Hold | HoldChange) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import starmap
 from typing import TYPE_CHECKING, Final
@@ -18,14 +19,17 @@ from msgspec.structs import replace
 
 from broker.auth.rights import HOLD
 from broker.consuming.change import Change
-from broker.consuming.hold_rules import Decision, QueueFacts, decide, reached_by
+from broker.consuming.epochs import is_known
+from broker.consuming.hold_rules import Decision, QueueFacts, after_restart, decide, reached_by
 from broker.hooks import Component, on_term_end
 from broker.log.charging import OverQuota
 from broker.metadata.holds import HOLDS
-from broker.metadata.ops import LEVEL_7, OffsetsPut, Op, key_of, queue_of, tid_of
+from broker.metadata.ops import LEVEL_7, LEVEL_8, OffsetsPut, Op, key_of, queue_of, tid_of
 from broker.replication.base import TooFewInSync
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.store.errors import StoreError
+from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.holds import CHANGES_MAX, PAIRS_MAX, HoldChange, HoldRequest, HoldResponse, HoldResult
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
@@ -41,6 +45,7 @@ if TYPE_CHECKING:
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable
     from broker.replication.base import Replicator
+    from broker.topics.resolver import Queues
 
 __all__ = ["SILENT_S", "QueueHolds", "read_request"]
 
@@ -60,8 +65,7 @@ def read_request(body: bytes | memoryview) -> HoldRequest:
     if len({(change.mq.topic, change.mq.queueId) for change in request.changes}) < len(request.changes):
         raise _invalid("a request may name each queue only once")
     for change in request.changes:
-        bounds = [bound for pair in change.progress.finished for bound in pair]
-        if bounds != sorted(set(bounds)):
+        if not change.progress.is_ascending:
             raise _invalid(f"the finished ranges of topic {change.mq.topic} must be ascending and disjoint")
     return request
 
@@ -100,7 +104,9 @@ class QueueHolds(Component):
         cursors: Cursors,
         lineage: Callable[[], int],
         epochs: Epochs,
+        queues: Queues,
     ) -> None:
+        self._queues = queues
         self._admission = admission
         self._replicator = replicator
         self._clients = clients
@@ -133,20 +139,35 @@ class QueueHolds(Component):
         if self._leaderless.alone:
             raise _unsupported("the master is down")
         await self._pending.complete()
+        valid = await self._valid_by_epoch(body) if self._commits.lost_tail.is_checking else set()
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
         try:
-            results = await self._change(body, request)
+            results = await self._change(body, request, valid)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
+        lends = body.borrows and self._admission.state.tables.settings.feature_level >= LEVEL_8
         return [
-            replace(result, safe=True)
-            if change.stamps and all(starmap(self._epochs.is_safe, change.stamps))
-            else result
+            replace(result, lends=lends, safe=bool(change.stamps) and all(starmap(self._epochs.is_safe, change.stamps)))
             for change, result in zip(body.changes, results, strict=True)
         ]
 
-    async def _change(self, body: HoldRequest, request: Request) -> list[HoldResult]:
+    async def _valid_by_epoch(self, body: HoldRequest) -> set[MQ]:
+        """Return the queues in which the consumer has certainly read nothing that was lost."""
+        valid: set[MQ] = set()
+        for change in body.changes:
+            key = self._locate(change)
+            queue = None if isinstance(key, HoldResult) else self._queues.find(key)
+            with suppress(LookupError, OSError, StoreError):
+                if (
+                    queue
+                    and is_known(change.epoch)
+                    and await self._epochs.has_survived(change.epoch, queue, reached_by(change))
+                ):
+                    valid.add(change.mq)
+        return valid
+
+    async def _change(self, body: HoldRequest, request: Request, valid: set[MQ]) -> list[HoldResult]:
         peer = request.ext.get("origin") or request.reply.peer
         if not body.changes:
             await self._abandon_earlier(body)
@@ -166,7 +187,8 @@ class QueueHolds(Component):
             place = body.consumerGroup, change.mq.topic, change.mq.queueId
             if change.action == "take":
                 self._commits.lost_tail.allow(place, peer)
-            self._commits.lost_tail.check(place, reached_by(change), peer)
+            if change.mq not in valid and change.action != "settle":  # that counts only for what this log has lent
+                self._commits.lost_tail.check(place, reached_by(change), peer)
             if change.offset is not None:
                 try:
                     self._commits.rewind_unknown(place, change.offset, peer)
@@ -179,6 +201,8 @@ class QueueHolds(Component):
             ops += self._ops(body, change, (gid, key), facts, decision)
             if decision.result.status == "moved":
                 self._commits.lost_tail.allow(place, peer)
+            elif change.action == "settle":
+                self._cursors.wake(gid, key)
             elif decision.result.status == "released":
                 self._commits.released(place)
                 self._cursors.wake(gid, key)  # a pop is served after this entry is in the view
@@ -200,9 +224,7 @@ class QueueHolds(Component):
         group = view.group(body.consumerGroup)
         holds = {} if group is None else view.tables.rows.of_group(HOLDS, group.gid)
         ops: list[Op] = [
-            HOLDS.put(place, replace(hold, is_abandoned=True))
-            for place, hold in holds.items()
-            if hold.client == body.clientId and hold.token != body.token and not hold.is_abandoned
+            HOLDS.put(place, left) for place, hold in holds.items() if (left := after_restart(body, hold)) != hold
         ]
         for at in range(0, len(ops), CHANGES_MAX):
             self._admission.put_ops(ops[at : at + CHANGES_MAX])
@@ -235,6 +257,7 @@ class QueueHolds(Component):
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
             may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
             stamps=self._epochs.at_risk(change.stamps if hold is None else change.stamps + hold.stamps),
+            now_ms=self._cursors.steady_time(),
         )
 
     def _ops(
@@ -276,7 +299,7 @@ class QueueHolds(Component):
         return result
 
     def _note_end(self, claim: tuple[int, int, str], change: HoldChange, decision: Decision) -> None:
-        if decision.result.status in ("released", "refused"):
+        if decision.result.status in ("released", "refused") and change.action != "settle":
             self._ended[claim] = max(change.serial, self._ended.pop(claim, 0))
             if len(self._ended) > ENDED_MAX:
                 self._ended.popitem(last=False)
@@ -284,13 +307,15 @@ class QueueHolds(Component):
     def _note_wish(
         self, body: HoldRequest, change: HoldChange, place: tuple[int, int], decision: Decision
     ) -> list[str]:
-        """Keep track of who waits for a queue, and return that client if the queue is free now."""
+        """Keep track of who waits for a queue, and return the client that has a reason to ask again."""
         now, wish, hold = trio.current_time(), self._wishes.get(place), decision.hold
         if hold is None:
             if change.action == "take" and decision.result.status == "refused":
                 self._wishes.pop(place, None)
                 self._wishes[place] = _Wish(body.clientId, now, wish.silent_since if wish is not None else now)
             return []
+        if change.action == "settle":  # its holder is to learn of it, or one that cannot borrow may take it now
+            return [hold.client or (wish.client if wish is not None else "")]
         if wish is None:
             return []
         if change.action == "keep":

@@ -124,11 +124,17 @@ class Leaderless(Component):
         return None
 
     def without_error(self, query: Command, response: bytes) -> bytes | None:
-        """Return what to send for the response to an offset query. None means nothing.
+        """Return what to send for the response to a query for an offset or for a group's members. None means nothing.
+
+        Go takes any error for a group without members, and drops its queues in all replica groups. After a timeout, it
+        keeps them.
 
         Java before 5.0, ali-ons and C++ take any error for "never committed", and then start at the queue's end. They
         get the provisional offset instead. If there is none, the first two are left to time out, which Java retries.
         """
+        if query.code == RequestCode.GET_CONSUMER_LIST_BY_GROUP:
+            is_misread = query.language == LanguageCode.GO and decode(memoryview(response)[4:]).code in _TEMPORARY
+            return None if is_misread else response
         is_old_java = query.language == LanguageCode.JAVA and 0 < query.version < JAVA_5
         if not (is_old_java or query.language == LanguageCode.CPP):
             return response

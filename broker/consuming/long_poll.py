@@ -21,6 +21,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
+from broker.consuming.other_filters import Contest
 from broker.filter.selection import Selection
 from broker.hooks import (
     Component,
@@ -66,6 +67,8 @@ class HeldRequest:
     """Whether the request is currently held."""
     slot: int = field(default=0, init=False)
     """The request's slot in the wheel, while it is held."""
+    contest: Contest | None = field(default=None, init=False)
+    """Set for each read while other members of its group have other filters."""
     payer: Payer | None = field(default_factory=current_payer, init=False)
     is_over_rate: bool = field(default=False, init=False)
     """Whether skipped messages have used up its account's read rate, so that it is to scan no further."""
@@ -219,6 +222,8 @@ class HeldPull(HeldRequest):
     """The latest epoch in which its offset is known to be valid, or -1. None if the client does not use epochs."""
     origin: str | None = None
     """The client's address, if another replica group has forwarded the pull."""
+    is_stopped: bool = False
+    """Whether its next message is for another member. Later ones change nothing, so they are not read."""
     had_group: bool = False
     """Whether its consumer group existed when it was held."""
 

@@ -18,22 +18,20 @@ from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.log.admission import Admission
-from broker.metadata.clients import ClientTable, Consumer
+from broker.metadata.clients import TRIMQ_LANGUAGE, ClientTable, Consumer
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import Reset, queue_of, tid_of
+from broker.metadata.ops import Op, Reset, queue_of, tid_of
 from broker.server.client_calls import ClientReach
 from broker.topics.resolver import Queues
 from trimq.wire.body.fastjson import bare_keys
 from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.holds import COPIED_PAIRS_MAX
 from trimq.wire.body.running import reset_body
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 from trimq.wire.headers.offset import ResetClientHeader
 
 __all__ = ["OffsetResets"]
-
-TRIMQ_LANGUAGE = "PYTHON"
-"""The language that trimq's clients report. They are always notified of a reset, and apply it without a pause."""
 
 
 class OffsetResets:
@@ -62,9 +60,18 @@ class OffsetResets:
         """Returns the client ids of a consumer group's members, on whichever replica they are connected."""
         self._wake = wake
 
-    async def apply(self, group: GroupInfo, targets: Mapping[int, int], who: str, *, timestamp: int = -1) -> None:
-        """Set each queue's offset, by queue key, and wait until that is applied. Raises the errors of
-        `Admission.apply`.
+    async def apply(
+        self,
+        group: GroupInfo,
+        targets: Mapping[int, int],
+        who: str,
+        *,
+        timestamp: int = -1,
+        like: GroupInfo | None = None,
+    ) -> None:
+        """Set each queue's offset, by queue key, and wait until that is applied.
+
+        The group also gets what the group `like` has finished after them. Raises the errors of `Admission.apply`.
         """
         if not targets:
             return
@@ -73,7 +80,8 @@ class OffsetResets:
             if (known := self._admission.view.tables.topics.by_id.get(tid)) is not None:
                 self._subscriptions.ensure(group.name, known.name, Usage(), "client")
         skips = [op for key, target in targets.items() for op in self._cursors.at(group.gid, key).reset_ops(target)]
-        await self._admission.apply([Reset(group.gid, rows, who), *skips])
+        copies = [] if like is None else self._copy_ops(like, group, targets)
+        await self._admission.apply([Reset(group.gid, rows, who), *skips, *copies])
         self._wake(targets)
         by_topic: dict[str, dict[MQ, int]] = {}
         for tid, queue, offset in rows:
@@ -84,6 +92,16 @@ class OffsetResets:
                 by_topic.setdefault(info.name, {})[mq] = offset
         for topic, table in by_topic.items():
             self._notify(group.name, topic, table, timestamp)
+
+    def _copy_ops(self, source: GroupInfo, group: GroupInfo, targets: Mapping[int, int]) -> list[Op]:
+        ops: list[Op] = []
+        room = COPIED_PAIRS_MAX  # they share one entry, and what does not fit is delivered again
+        for key, offset in targets.items():
+            progress = self._cursors.at(source.gid, key).progress_after(offset)
+            if progress.pairs <= room:
+                room -= progress.pairs
+                ops += self._cursors.at(group.gid, key).import_ops(offset, progress, follows_reset=True)
+        return ops
 
     def _notify(self, group: str, topic: str, table: Mapping[MQ, int], timestamp: int) -> None:
         found = self._clients.consumer_group(group)

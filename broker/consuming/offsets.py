@@ -19,11 +19,13 @@ import trio
 from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
+from broker.consuming.epochs import is_known
 from broker.consuming.long_poll import HeldPull
 from broker.consuming.subscriptions import Usage
 from broker.hooks import Component, background_task
 from broker.log.charging import OverQuota
 from broker.log.requests import Refused
+from broker.metadata.clients import TRIMQ_LANGUAGE
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import LEVEL_8, Reset, queue_of
 from broker.metadata.skips import NO_SKIPS, SKIPS, Cause
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from broker.metadata.clients import ClientTable
     from broker.server.metrics import Counters
     from broker.store.message_store import MessageStore
+    from broker.store.pulls import Found
     from broker.topics.resolver import Queues
     from trimq.remoting.server import ReplyTo
 
@@ -58,7 +61,8 @@ __all__ = ["OffsetCommits"]
 FORGET_S = 60.0
 PULLERS_MAX = 262_144
 """The number of (consumer group, topic, queue) triples whose latest puller is tracked. The oldest are evicted."""
-_TWO_WAY_CONSUMERS = frozenset({(LanguageCode.GO, 317), (LanguageCode.JAVA, 121), (LanguageCode.OTHER, 479)})
+ALI_ONS = LanguageCode.JAVA, 121
+_TWO_WAY_CONSUMERS = frozenset({(LanguageCode.GO, 317), ALI_ONS, (LanguageCode.OTHER, 479)})
 """The language and protocol version of Go's client, ali-ons and trimq.js.
 
 Their commits are not oneway, and may precede the heartbeat on a new connection, so they would look like a tool's.
@@ -75,6 +79,8 @@ class _Puller:
     """The offset of its first pull."""
     given: int = 0
     """The offset after the messages that were delivered on this connection."""
+    reached: int = 0
+    """The offset after those, and after the messages that its filter has dropped."""
     may_lower: bool = True
     """False from a release of the queue's hold until the next pull. A member that pops may have gone on meanwhile."""
 
@@ -163,6 +169,13 @@ class OffsetCommits(Component):
         newest = self._newest.get((group, topic, queue))
         return newest is not None and newest.peer == peer
 
+    def continues(self, header: PullHeader, reply: ReplyTo) -> bool:
+        """Return whether a pull goes on from where this replica's responses have taken its connection."""
+        newest = self._newest.get((header.consumer_group, header.topic, header.queue_id))
+        if newest is None or newest.peer != reply.peer:
+            return False
+        return newest.first <= header.queue_offset <= max(newest.first, newest.reached)
+
     def may_lower(self, place: tuple[str, str, int], peer: str) -> bool:
         """Return whether this connection may commit a lower offset."""
         return self.pulled_last(*place, peer) and self._newest[place].may_lower
@@ -184,8 +197,8 @@ class OffsetCommits(Component):
         if (group := view.group(name)) is None:
             return
         hold = view.tables.rows.get(HOLDS, (group.gid, key))
-        if hold is not None and hold.progress != NO_PROGRESS:
-            self._admission.put_ops([HOLDS.put((group.gid, key), replace(hold, progress=NO_PROGRESS))])
+        if hold is not None and (hold.loans or hold.progress != NO_PROGRESS):
+            self._admission.put_ops([HOLDS.put((group.gid, key), replace(hold, progress=NO_PROGRESS, loans=()))])
 
     def subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
         """Create the subscription on a group's first commit in a topic."""
@@ -200,13 +213,15 @@ class OffsetCommits(Component):
         if live is None or member is None:
             return Usage(), "client"
         wanted = live.subscription(topic, reply)
-        usage = Usage() if wanted is None else Usage("pull", wanted.expression, wanted.expression_type)
+        usage = Usage(takes_young=member.language != TRIMQ_LANGUAGE)
+        if wanted is not None:
+            usage = usage._replace(expression=wanted.expression, expression_type=wanted.expression_type)
         return usage, _STARTS.get(member.from_where, "client")
 
     def _observe(self, header: PullHeader, reply: ReplyTo) -> None:
         usage, start = self._declared(header.consumer_group, header.topic, reply)
         if header.sys_flag & PullFlag.SUBSCRIPTION:
-            usage = Usage("pull", header.subscription, header.expression_type)
+            usage = usage._replace(expression=header.subscription, expression_type=header.expression_type)
         self._subscriptions.check_unbound(header.consumer_group)
         try:
             self._subscriptions.observe(header.consumer_group, header.topic, usage, start, spelled=header.subscription)
@@ -268,7 +283,7 @@ class OffsetCommits(Component):
             self._observe(header, reply)
         key = (header.consumer_group, header.topic, header.queue_id)
         newest, peer = self._newest.get(key), header.origin or reply.peer
-        if self.lost_tail.is_checking:
+        if self.lost_tail.is_checking and not is_known(header.log_epoch):
             self.lost_tail.check(key, header.queue_offset, peer)
         if newest is None or newest.peer != peer:
             if len(self._newest) >= PULLERS_MAX and newest is None:
@@ -296,11 +311,13 @@ class OffsetCommits(Component):
                 if not any(self.pulled_last(group, topic, queue, link.peer) for link in self._clients.links(group)):
                     self._newest.pop((group, topic, queue), None)
 
-    def given(self, pull: HeldPull, end: int) -> None:
-        """Record that a pull received the messages before `end`."""
+    def given(self, pull: HeldPull, found: Found) -> None:
+        """Record what a read has found for a pull."""
         newest = self._newest.get((pull.group, pull.topic, queue_of(pull.key)))
         if newest is not None and newest.peer == pull.reply.peer:
-            newest.given = end
+            newest.reached = found.next_offset
+            if found.count:
+                newest.given = found.next_offset
 
     def pulled_to(self, group: str, topic: str, queue: int) -> int:
         """Return the offset up to which a connected member has received a queue's messages, consumed or not, or 0."""

@@ -25,9 +25,11 @@ from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
-from broker.consuming.epochs import Epochs
+from broker.consuming.consumer_groups import GroupMembers
+from broker.consuming.epochs import Epochs, is_known
 from broker.consuming.long_poll import HeldPull, HoldTable
 from broker.consuming.offsets import OffsetCommits
+from broker.consuming.takeovers import Takeovers
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
 from broker.hooks import Component, background_task
 from broker.log.admission import Admission
@@ -153,7 +155,11 @@ class PullProcessor(Component):
         remote: WorkerPool,
         redirect: Redirect,
         epochs: Epochs,
+        members: GroupMembers,
+        takeovers: Takeovers,
     ) -> None:
+        self._takeovers = takeovers
+        self._members = members
         self._config = config
         self._state = state
         self._store = store
@@ -198,9 +204,10 @@ class PullProcessor(Component):
             return None
         uid = None if header.queue_uid is None else topic.queue_uid(self._store.log.lineage, header.queue_id)
         stale = header.queue_uid and header.queue_uid != uid
-        if not stale:
+        start = None if header.log_epoch is not None else self._takeovers.correction(request, reply, queue)
+        if not stale and start is None:
             self._commits.pulled(header, reply)
-        elif not self._replicator.is_ready:
+        elif stale and not self._replicator.is_ready:
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE,
                 f"topic {header.topic} may have been recreated: pull from the leader",
@@ -228,6 +235,8 @@ class PullProcessor(Component):
         )
         if stale:
             self._correct_offset(pull, False, stale=True)
+        elif start is not None:  # "offset moved" would make Java drop the queue for ten seconds
+            self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, start, remark="NO_MATCHED_MESSAGE")
         else:
             self.check(pull, pull.deadline > now)
         return None
@@ -413,7 +422,7 @@ class PullProcessor(Component):
         if getattr(pull.reply, "queued", 0) > BACKPRESSURE_BYTES:
             self._wait_in_line(pull, may_hold)
             return
-        if self._commits.lost_tail.is_checking and not self._check_tail(pull):
+        if self._commits.lost_tail.is_checking and not is_known(pull.epoch) and not self._check_tail(pull):
             return
         if self._admission.fenced and (target := self._admission.moved_to(pull.group, pull.key)) is not None:
             self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark=OFFSET_RESET)
@@ -429,8 +438,15 @@ class PullProcessor(Component):
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
             return
+        wanted = pull.filter
+        if pull.group in self._members.in_conflict or pull.contest is not None:
+            pull.contest = self._members.filters.contest(pull.group, pull.topic, pull.reply, wanted)
+            if pull.contest is not None and pull.is_stopped:
+                self._wait_for_other_member(pull, may_hold)
+                return
+            wanted = wanted if pull.contest is None else pull.contest.union
         try:
-            found = pull.queue.read(pull, pull.filter, pull.scanned, pull.max_count, pull.max_bytes)
+            found = pull.queue.read(pull, wanted, pull.scanned, pull.max_count, pull.max_bytes)
         except Refused as refusal:
             self._respond(pull, refusal.code, pull.offset, remark=refusal.remark)
             return
@@ -512,7 +528,8 @@ class PullProcessor(Component):
             if not pull.is_trimq:
                 count, size = min(count, self._config.cold_count), min(size, self._config.cold_bytes)
             try:
-                found = await pull.queue.fetch(pull, pull.filter, pull.scanned, count, size)
+                wanted = pull.filter if pull.contest is None else pull.contest.union
+                found = await pull.queue.fetch(pull, wanted, pull.scanned, count, size)
             except LookupError:
                 self._outside(pull, *pull.queue.bounds(), False)  # retention deleted the messages first
             except Refused as refusal:
@@ -529,20 +546,31 @@ class PullProcessor(Component):
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=pool.full)
 
     def _found(self, pull: HeldPull, found: Found, may_hold: bool) -> None:
+        pull.is_stopped = False
+        if pull.contest is not None:
+            found, pull.is_stopped = pull.contest.share(pull.key, found)
         pull.scanned = found.next_offset
         pull.pay_for_scan(found)
+        self._commits.given(pull, found)
         if found.count:
             self._counters.get_requests_found += 1
-            self._commits.given(pull, found.next_offset)
             self._respond(pull, ResponseCode.SUCCESS, found.next_offset, parts=found.parts, remark="FOUND")
             return
         low, end = pull.queue.bounds()
+        if pull.is_stopped:
+            self._wait_for_other_member(pull, may_hold)
+            return
         if low <= pull.scanned < end:
             # The read reached its scan limit, or messages arrived meanwhile. The client retries immediately from the
             # new offset, so a long scan does not block the event loop.
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.scanned, remark="NO_MATCHED_MESSAGE")
             return
         self._outside(pull, low, end, may_hold)
+
+    def _wait_for_other_member(self, pull: HeldPull, may_hold: bool) -> None:
+        """Hold a pull whose next message only another member accepts. It must first learn what it has skipped."""
+        if not (may_hold and pull.scanned == pull.offset and self._hold(pull)):
+            self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.scanned, remark="NO_MATCHED_MESSAGE")
 
     def _outside(self, pull: HeldPull, low: int, end: int, may_hold: bool) -> None:
         """Handle an offset without a message, depending on where it is and on this replica's role."""

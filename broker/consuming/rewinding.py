@@ -11,6 +11,7 @@ from typing import Final
 
 from broker.consuming.cursor import Cursors
 from broker.consuming.recovered_ends import RecoveredEnds
+from broker.consuming.starts import Starts
 from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
@@ -41,6 +42,7 @@ class RecoveryRewind(Component):
         replicator: RaftReplicator,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        starts: Starts,
         cursors: Cursors,
         ends: RecoveredEnds,
     ) -> None:
@@ -48,6 +50,7 @@ class RecoveryRewind(Component):
         self._state = admission.state
         self._replicator = replicator
         self._subscriptions = subscriptions
+        self._starts = starts
         self._cursors = cursors
         self._queues = queues
         self.ends = ends
@@ -111,9 +114,7 @@ class RecoveryRewind(Component):
         self._admission.put_ops(_rewind_ops(gid, [(queue.topic.tid, queue.number, target)]))
 
     def _start_of(self, group: str, queue: Queue, default: int) -> int:
-        if queue.young():
-            return 0
-        start = self._subscriptions.start(group, queue.topic, queue.number)
+        start = self._starts.at_worst(group, queue, takes_young=True)
         return default if start is None else start
 
     async def _reset(self, group: GroupInfo, rows: list[tuple[int, int, int]]) -> None:

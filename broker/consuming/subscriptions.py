@@ -1,13 +1,13 @@
 """Keeps subscription records up to date with what consumers do, and copies them between replica groups.
 
 A consumer group's first pull, pop or commit in a topic creates its subscription. The record holds the end offsets of
-the topic's queues at that moment, so a queue without a committed offset has a defined start: that end, or the first
-message if the queue was added later. Changes of filter, mode and limit are written at most once per second.
+the topic's queues at that moment, so a queue without a committed offset has a defined start
+(`broker.consuming.starts`). Changes of filter, mode and limit are written at most once per second.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import reduce
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec import structs
 
-from broker.consuming.pattern_starts import PatternStarts
 from broker.consuming.patterns import PatternMatches
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.charging import require_room
@@ -57,6 +56,8 @@ class Usage(NamedTuple):
     expression: str = ""
     expression_type: str = "TAG"
     max_attempts: int = 0
+    takes_young: bool = False
+    """Whether it reads a young queue from its first message. Only the group's first consumer decides that."""
 
     def applied_to(self, subscription: Subscription) -> Subscription:
         everything = self.expression.strip() in ("", "*")
@@ -79,7 +80,6 @@ class SubscriptionRegistry(Component):
         self._queues = queues
         self._recovered = recovered
         self.patterns = PatternMatches(self._state, self._is_readable)
-        self.pattern_starts = PatternStarts()
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
@@ -109,14 +109,6 @@ class SubscriptionRegistry(Component):
                 return Subscription()
         return found
 
-    def start(self, group: str, topic: Topic, queue: int) -> int | None:
-        """Return where a group starts in a queue without a committed offset. 0 means the oldest retained message.
-
-        Return None if the group has no subscription, or leaves the choice to its client.
-        """
-        found = self.tracked(group, topic)
-        return None if found is None else found.start_of(queue)
-
     def pattern_time(self, group: str, topic: Topic) -> int | None:
         """Return the time from which a group's patterns cover a topic, or None if they do not decide its start."""
         info = self._tables.groups.get(group)
@@ -126,25 +118,10 @@ class SubscriptionRegistry(Component):
             return None
         return 0 if matched.start == "first" else matched.since_ms
 
-    async def find_start(self, group: str, queue: Queue) -> int | None:
-        """Like `start`, also for a topic that the group has subscribed to by a pattern, however it now reads it."""
-        start = self.start(group, queue.topic, queue.number)
-        if start is None and (since_ms := self.pattern_time(group, queue.topic)) is not None:
-            start = await self.pattern_starts.find(queue, since_ms)
-            if self._admission.admitting and self._recovered.apply:  # the pattern's first time may have been lost
-                return min(start, self._recovered.of(queue))
-        return start
-
-    def recovered_start(self, group: str, queue: Queue) -> int | None:
-        """Return where a group without a `start` begins, while a recovery may have lost its subscription."""
-        return (
-            self._recovered.of(queue) if self._recovered.apply and self._is_tracked(group, queue.topic.name) else None
-        )
-
     def tracked(self, group: str, topic: Topic) -> Subscription | None:
         """Like `get`, by the group's name. Retry topics and the system's groups have no subscriptions."""
         info = self._tables.groups.get(group)
-        return self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
+        return self.get(info, topic) if info is not None and self.is_tracked(group, topic.name) else None
 
     def is_pulled(self, group: str, topic: str) -> bool:
         """Return whether the group last read a topic by pull. For dead letters, only this term's reads are known."""
@@ -183,7 +160,7 @@ class SubscriptionRegistry(Component):
     async def adopt(self, group: str, name: str) -> None:
         """Fetch a group's subscription from the other replica groups if starting without it could skip messages."""
         topic, info = self._state.topics.get(name.encode()), self._tables.groups.get(group)
-        if topic is None or self.fetch_remote is None or not self._is_tracked(group, name):
+        if topic is None or self.fetch_remote is None or not self.is_tracked(group, name):
             return
         unknown = info is None or (self.get(info, topic) is None and self.by_pattern(info, name) is None)
         if unknown and any(queue.count_from(0) for queue in self._queues.served(topic)):
@@ -241,7 +218,8 @@ class SubscriptionRegistry(Component):
         ]
 
     @staticmethod
-    def _is_tracked(group: str, topic: str) -> bool:
+    def is_tracked(group: str, topic: str) -> bool:
+        """Return whether such a pair gets a subscription."""
         return not (names.is_derived(topic) or names.is_system_group(group) or group == names.ANONYMOUS)
 
     # --- tracking consumers
@@ -274,7 +252,7 @@ class SubscriptionRegistry(Component):
             self._record(group.name, parent, Usage("pop", max_attempts=max_attempts), "first")
 
     def _record(self, group: str, topic: str, usage: Usage, start: StartPolicy) -> None:
-        if not self._is_tracked(group, topic):
+        if not self.is_tracked(group, topic):
             self._untracked.pop((group, topic), None)
             if usage.max_attempts or topic.startswith(names.DLQ_PREFIX):
                 self._untracked[group, topic] = usage
@@ -300,7 +278,7 @@ class SubscriptionRegistry(Component):
         tables, needed = self._tables, 0
         info = tables.groups.get(group)
         for name in wanted:
-            if not self.is_known(group, name) and self._is_tracked(group, name):
+            if not self.is_known(group, name) and self.is_tracked(group, name):
                 topic = tables.topics.get(name.encode())
                 needed += topic is not None and (info is None or self.get(info, topic) is None)
         require_room(tables, Quota.SUBSCRIPTIONS, needed)
@@ -312,7 +290,7 @@ class SubscriptionRegistry(Component):
     def ensure(self, group: str, name: str, usage: Usage, start: StartPolicy) -> bool:
         """Create a subscription unless the group has one. Return whether it was created."""
         topic = self._admission.view.topic(name.encode())
-        if topic is None or not self._is_tracked(group, name):
+        if topic is None or not self.is_tracked(group, name):
             return False
         info = self._admission.ensure_group(group)
         if self.get(info, topic) is not None:
@@ -321,10 +299,12 @@ class SubscriptionRegistry(Component):
             start = "client"  # start at the time of the pattern subscription
         queues = () if start == "first" else self._queues.served(topic)
         if self._recovered.apply:
-            ends = {queue.number: self._recovered.of(queue) for queue in queues}
+            ends = {queue: self._recovered.of(queue) for queue in queues}
         else:
-            ends = {queue.number: queue.bounds()[1] for queue in queues}
-        created = usage.applied_to(Subscription(self._admission.log_time(), start, _by_number(ends)))
+            ends = {queue: queue.bounds()[1] for queue in queues}
+        takes_young = usage.takes_young and start == "last"
+        created = _starting_at(ends, Subscription(self._admission.log_time(), start, takes_young=takes_young))
+        created = usage.applied_to(created)
         self._admission.put_ops([created.op(info.gid, name)])
         return True
 
@@ -394,7 +374,7 @@ class SubscriptionRegistry(Component):
             found = self.get(group, topic)
         else:
             found = tables.subscriptions.get(group.gid, name)
-        if found is None or not self._is_tracked(group.name, name):
+        if found is None or not self.is_tracked(group.name, name):
             return None
         retries = pop_retries(tables, group.name, name)
         return SubscriptionRecord(
@@ -407,6 +387,7 @@ class SubscriptionRegistry(Component):
             expressionType=found.expression_type,
             retryTopics=() if retries is None else (retries.name,),
             readers=found.readers,
+            takesYoung=found.takes_young,
         )
 
     async def merge(self, records: Sequence[SubscriptionRecord]) -> None:
@@ -423,7 +404,7 @@ class SubscriptionRegistry(Component):
                 raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid subscription: {error}") from None
         refusals = Refusals()
         for number, record in enumerate(records, 1):
-            if self._is_tracked(record.group, record.topic):
+            if self.is_tracked(record.group, record.topic):
                 with refusals:
                     await self._merge(record)
             if number % OPS_MAX == 0:
@@ -435,7 +416,7 @@ class SubscriptionRegistry(Component):
         if self._admission.view.group(record.group) is None:
             self._admission.put_ops(self._admission.group_ops(record.group))
         usage = Usage(record.mode, record.expression, record.expressionType)
-        merged = usage.applied_to(Subscription(record.sinceMs, record.start))
+        merged = usage.applied_to(Subscription(record.sinceMs, record.start, takes_young=record.takesYoung))
         if "*" in record.topic:
             known = self.pattern(self._admission.ensure_group(record.group), record.topic)
             merged = merged.read_by(*record.readers)
@@ -448,8 +429,8 @@ class SubscriptionRegistry(Component):
             return
         topic = self._state.topics.get(record.topic.encode())
         if topic is not None and record.start != "first":
-            ends = {each.number: await each.offset_at(record.sinceMs) for each in self._queues.served(topic)}
-            merged = structs.replace(merged, ends=_by_number(ends))
+            ends = {each: await each.offset_at(record.sinceMs) for each in self._queues.served(topic)}
+            merged = _starting_at(ends, merged)
         if (op := self._merged_op(record, merged)) is not None:
             self._admission.put_ops([op])
 
@@ -499,6 +480,10 @@ def _widened(pattern: Subscription, other: Subscription) -> Subscription:
     return structs.replace(pattern, start=start).read_by(*other.readers)
 
 
-def _by_number(ends: dict[int, int]) -> tuple[int, ...]:
-    count = max((number + 1 for number, end in ends.items() if end), default=0)
-    return tuple(ends.get(number, 0) for number in range(count))
+def _starting_at(ends: Mapping[Queue, int], subscription: Subscription) -> Subscription:
+    """Return a subscription with these `ends`. A queue that it takes as young stays so, however the log grows."""
+    starts = {
+        queue.number: end for queue, end in ends.items() if end and not (subscription.takes_young and queue.young())
+    }
+    by_number = tuple(starts.get(number, 0) for number in range(max(starts, default=-1) + 1))
+    return structs.replace(subscription, ends=by_number)

@@ -31,6 +31,7 @@ __all__ = [
     "Selection",
     "SqlFilter",
     "Unexpired",
+    "accepts",
     "expiry_ms",
     "parse_filter",
 ]
@@ -70,6 +71,13 @@ Selection: TypeAlias = "TagFilter | SqlFilter"
 """A filter. `codes` holds the matching tag hashes (None for all), and `test` is a predicate on properties, or None."""
 
 
+def accepts(wanted: Selection, raw: bytes) -> bool:
+    """Return whether a filter accepts a message with these properties."""
+    if wanted.codes is not None and tags_code(properties.get(raw, b"TAGS") or b"") not in wanted.codes:
+        return False
+    return wanted.test is None or wanted.test(raw)
+
+
 _EXPIRES: Final = properties.EXPIRES.encode()
 
 
@@ -98,10 +106,7 @@ class Unexpired:
         return 1 + (self.wanted.test.cost if self.wanted.test is not None else 0)
 
     def __call__(self, raw: bytes) -> bool:
-        codes, test = self.wanted.codes, self.wanted.test
-        if codes is not None and tags_code(properties.get(raw, b"TAGS") or b"") not in codes:
-            return False
-        if test is not None and not test(raw):
+        if not accepts(self.wanted, raw):
             return False
         if (expiry := expiry_ms(raw)) is not None and expiry <= self.now_ms():
             self.count()

@@ -550,7 +550,7 @@ class Moves(Component):
             return []
         if hold is None:
             return [HOLDS.delete(place)]
-        return [HOLDS.put(place, hold)]
+        return [HOLDS.put(place, hold.renewed(self._admission.steady_time()))]
 
     async def _run_cleanup(self) -> None:
         while True:

@@ -52,6 +52,8 @@ IDS_MAX = 64
 Wanted = Mapping[str, Hashable]
 """Topic → normalised subscription, so that equivalent subscriptions compare equal."""
 
+TRIMQ_LANGUAGE = "PYTHON"
+"""The language that trimq's library reports, and none of RocketMQ's remoting clients."""
 TASKS_MAX = 4
 """How many of the different tasks in one consumer group are named."""
 SILENCE_S = 120.0

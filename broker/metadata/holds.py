@@ -12,9 +12,30 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from broker.metadata.rows import Part, RowKind, packed
-from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, Stamps
+from trimq.wire.body.holds import LOAN_S, NO_PROGRESS, QueueProgress, Stamps, union
 
-__all__ = ["HOLDS", "Hold"]
+__all__ = ["HOLDS", "IMPORTED", "LOAN_MS", "Hold", "Loan"]
+
+LOAN_MS: Final = round(LOAN_S * 1000)
+IMPORTED: Final = "imported"
+"""The token of a hold whose progress was copied from another consumer group or cluster."""
+
+
+class Loan(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The messages that were running at a consumer when it released the queue."""
+
+    client: str
+    token: str
+    serial: int
+    """That of the release."""
+    until_ms: int
+    """The steady time at which `running` counts as given back."""
+    running: tuple[int, ...] = ()
+    finished: tuple[int, ...] = ()
+    """Those that it has finished since, until a holder's progress includes them."""
+
+    def running_at(self, now_ms: int) -> tuple[int, ...]:
+        return self.running if now_ms < self.until_ms else ()
 
 
 class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -33,15 +54,29 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The committed offset when the progress was stored."""
     progress: QueueProgress = NO_PROGRESS
     stamps: Stamps = ()
+    loans: tuple[Loan, ...] = ()
 
     def after_reset(self) -> Hold:
-        return replace(self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS)
+        return replace(self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS, loans=())
 
     def progress_at(self, committed: int | None) -> QueueProgress:
         """Return the progress, unless a client without holds has moved the offset back since."""
         if (committed or 0) < self.offset:
             return NO_PROGRESS
-        return self.progress
+        if self.token == IMPORTED and (committed or 0) >= self.progress.end:  # no holder may ever replace it
+            return NO_PROGRESS
+        if not self.loans:
+            return self.progress
+        by_lenders = [(offset, offset + 1) for loan in self.loans for offset in loan.finished]
+        return replace(self.progress, finished=union([*self.progress.finished, *by_lenders]))
+
+    def renewed(self, now_ms: int) -> Hold:
+        """Return this hold for another replica group, whose clock differs."""
+        return replace(self, loans=tuple(replace(loan, until_ms=now_ms + LOAN_MS) for loan in self.loans))
+
+    def lent(self, now_ms: int) -> tuple[int, ...]:
+        """Return the messages that still run at earlier holders."""
+        return tuple(sorted(offset for loan in self.loans for offset in loan.running_at(now_ms)))
 
 
 HOLDS: Final = RowKind[tuple[int, int], Hold]("hold", (Part.GROUP_OFFSETS, Part.QUEUE), packed(Hold))

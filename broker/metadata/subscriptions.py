@@ -28,7 +28,7 @@ class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
     """The log time of its creation."""
     start: StartPolicy = "first"
     ends: tuple[int, ...] = ()
-    """The end of each queue at that time, by number. A missing queue was empty, or was added later."""
+    """The end of each queue at that time, by number. A missing queue was empty or young, or was added later."""
     mode: ConsumeMode = "pull"
     expression: str = ""
     expression_type: str = "TAG"
@@ -36,6 +36,8 @@ class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
     """The limit of the pop consumer that read last, if it is above the group's default. Otherwise 0."""
     readers: tuple[str, ...] = ()
     """For a pattern, the accounts that have used it. It covers the topics that they may read, or all if it has none."""
+    takes_young: bool = False
+    """Whether it starts at the first message of a young queue, as pops and RocketMQ's consumers do by default."""
 
     def start_of(self, queue: int) -> int | None:
         """Return the start offset in a queue, or None if the client chooses it."""

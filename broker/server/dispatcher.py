@@ -150,7 +150,7 @@ class LeaderlessService(Protocol):
         """Return a provisional response to a request that reached no leader in time, or None."""
 
     def without_error(self, query: Command, response: bytes) -> bytes | None:
-        """Replace or drop the response to an offset query if it is an error that its client would misread."""
+        """Replace or drop the response to a consumer's query if it is an error that its client would misread."""
 
 
 class Dispatcher(Component):
@@ -506,7 +506,7 @@ class Dispatcher(Component):
         return self._for_client(command, response)
 
     def _for_client(self, command: Command, response: bytes) -> bytes | None:
-        if command.code == RequestCode.QUERY_CONSUMER_OFFSET:
+        if command.code in (RequestCode.QUERY_CONSUMER_OFFSET, RequestCode.GET_CONSUMER_LIST_BY_GROUP):
             return self._leaderless.without_error(command, response)
         return response
 

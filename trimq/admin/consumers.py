@@ -841,9 +841,10 @@ async def put_group(session: Session, address: str, settings: Settings) -> None:
     await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=encode_body(settings))
 
 
-async def all_progress_at(session: Session, address: str) -> dict[str, list[ConsumeStats]]:
-    """Return each consumer group's progress per topic at one broker."""
-    response = await session.request(address, RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"})
+async def all_progress_at(session: Session, address: str, *, positions: bool = False) -> dict[str, list[ConsumeStats]]:
+    """Return each consumer group's progress per topic at one broker. `positions` adds `OffsetWrapper.progress`."""
+    ext = {"isOrder": "false"} | ({"positions": "true"} if positions else {})
+    response = await session.request(address, RequestCode.GET_BROKER_CONSUME_STATS, ext)
     return read_consume_stats_list(response.body)
 
 

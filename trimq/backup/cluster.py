@@ -39,6 +39,7 @@ from trimq.message.names import (
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import UNSET
+from trimq.wire.body.holds import NO_PROGRESS, QueueProgress
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
@@ -66,10 +67,12 @@ __all__ = [
     "require_topics",
     "restrict",
     "set_offsets",
+    "set_progress",
     "spans",
     "warn_of_abandoned",
     "warn_of_other_queues",
     "warn_of_probe_topics",
+    "warn_of_repeats",
 ]
 
 log = logging.getLogger(__name__)
@@ -90,6 +93,11 @@ class BrokerLayout(msgspec.Struct, frozen=True, kw_only=True):
     """Consumer group → its settings."""
     offsets: dict[str, dict[str, dict[int, int]]] = {}
     """Consumer group → topic → queue → offset."""
+    progress: dict[str, dict[str, dict[int, QueueProgress]]] = {}
+    """In the same way, what a group has finished and tried after its offset, where there is any."""
+
+    def progress_of(self, group: str, queue: trimq.Queue) -> QueueProgress:
+        return self.progress.get(group, {}).get(queue.topic, {}).get(queue.id, NO_PROGRESS)
 
     def is_compacted(self, topic: str) -> bool:
         return topic in self.topics and self.topics[topic].attributes.get(CLEANUP_POLICY) == COMPACTION
@@ -176,6 +184,9 @@ async def _logical(
             for group, read in broker.offsets.items():
                 if topic in read:
                     found.offsets.setdefault(group, {}).setdefault(topic, {}).update(read.pop(topic))
+            for group, progress in broker.progress.items():
+                if topic in progress:
+                    found.progress.setdefault(group, {}).setdefault(topic, {}).update(progress.pop(topic))
     for broker in brokers.values():
         found.groups.update({group: config for group, config in broker.groups.items() if group in found.offsets})
     return found
@@ -192,13 +203,16 @@ async def replica_groups_of(mq: trimq.Client, name: str) -> list[str]:
 
 async def _describe_broker(session: Session, name: str, cluster: str, only: Collection[str]) -> BrokerLayout:
     """Read one broker's metadata. Offsets are read first, so that they never exceed queue ends that are read later."""
-    stats = await all_progress_at(session, name)
+    stats = await all_progress_at(session, name, positions=True)
+    progress: dict[str, dict[str, dict[int, QueueProgress]]] = {}
     offsets: dict[str, dict[str, dict[int, int]]] = {}
     for group, listed in stats.items():
         for each in listed:
             for mq, found in each.offsetTable.items():
                 if not is_system_group(group) and belongs_to(mq.topic, only):
                     offsets.setdefault(group, {}).setdefault(mq.topic, {})[mq.queueId] = found.consumerOffset
+                    if isinstance(found.progress, QueueProgress) and found.progress.pairs:
+                        progress.setdefault(group, {}).setdefault(mq.topic, {})[mq.queueId] = found.progress
     settings = await group_table(session, name)
     own = await system_topics(session, name)
     topics = await topic_table(session, name)
@@ -218,6 +232,7 @@ async def _describe_broker(session: Session, name: str, cluster: str, only: Coll
             if not is_system_group(group) and (not only or group in offsets or retry_topic(group) in only)
         },
         offsets=offsets,
+        progress=progress,
     )
 
 
@@ -520,6 +535,28 @@ async def set_offsets(
 
     await map_concurrently(one, list(offsets), most=AT_ONCE)
     return ahead
+
+
+async def set_progress(
+    mq: trimq.Client, offsets: Mapping[GroupQueue, int], progress: Mapping[GroupQueue, QueueProgress]
+) -> set[GroupQueue]:
+    """Add to offsets that `set_offsets` has set what their groups had done after them. Return where that failed."""
+    api = BrokerApi(mq.instance)
+
+    async def one(key: GroupQueue) -> bool:
+        return await api.import_progress(*key, offsets[key], progress[key]) or not progress[key].pairs
+
+    stored = await map_concurrently(one, list(progress), most=AT_ONCE)
+    return {key for key, is_stored in zip(progress, stored, strict=True) if not is_stored}
+
+
+def warn_of_repeats(keys: Iterable[GroupQueue]) -> None:
+    for group, topic in sorted({(group, queue.topic) for group, queue in keys}):
+        log.warning(
+            "group %s gets again what it has finished in %s after an unfinished message:"
+            " it is already consuming at the destination, or that stores only offsets",
+            *(group, topic),
+        )
 
 
 async def has_members(mq: trimq.Client, group: str, broker: str) -> bool:

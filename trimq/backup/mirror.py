@@ -58,10 +58,12 @@ from trimq.backup.cluster import (
     require_topics,
     restrict,
     set_offsets,
+    set_progress,
     spans,
     warn_of_abandoned,
     warn_of_other_queues,
     warn_of_probe_topics,
+    warn_of_repeats,
 )
 from trimq.backup.destination import Destination
 from trimq.backup.identity import is_same_queue, queue_identity, unique_id
@@ -75,6 +77,7 @@ from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, group_of_retry, is_de
 from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
+from trimq.wire.body.holds import QueueProgress
 
 __all__ = ["Mirror", "Mirrored", "MirroredQueue"]
 
@@ -153,6 +156,9 @@ class Mirror:
         self._groups: set[str] = set()
         self._waiting = self._undecided = 0
         self._unsettled_pops = self._resumed = False
+        self._without_progress: set[GroupQueue] = set()
+        self._repeating: set[GroupQueue] = set()
+        """Those whose progress the destination has not stored, which was logged."""
         self._last_activity = 0.0
         self._saving = anyio.Lock()
         self._saves_wanted = self._saves_done = 0
@@ -502,6 +508,7 @@ class Mirror:
                     running.add((group, name))
                     moved.add(group)
         offsets: dict[GroupQueue, int] = {}
+        progress: dict[GroupQueue, QueueProgress] = {}
         for group, queue, original in group_offsets(brokers):
             if (track := self._tracks.queues.get(str(queue))) is None:
                 continue
@@ -512,12 +519,25 @@ class Mirror:
                 self._warn_of_early(group, queue.topic)
             else:
                 offsets[group, place] = offset
+                progress[group, place] = brokers[queue.group].progress_of(group, queue).translated(track.place)
         ahead = await set_offsets(self._target, offsets, self._may_rewind)
+        await self._sync_progress(offsets, {key: each for key, each in progress.items() if key not in ahead})
         for (group, place), offset in offsets.items():
             if group in moved or (group, place) not in ahead:
                 committed.setdefault(group, {})[str(place)] = offset
         self._ahead = {group for group, _ in ahead} - moved
         self._groups = (self._groups | {group for group, _ in offsets}) - self._ahead
+
+    async def _sync_progress(
+        self, offsets: Mapping[GroupQueue, int], progress: Mapping[GroupQueue, QueueProgress]
+    ) -> None:
+        """An earlier run may have stored any progress, so even an empty one is sent once."""
+        due = {key: each for key, each in progress.items() if each.pairs or key not in self._without_progress}
+        failed = await set_progress(self._target, offsets, due)
+        self._without_progress -= due.keys()
+        self._without_progress |= {key for key, each in due.items() if not each.pairs}
+        warn_of_repeats(failed - self._repeating)
+        self._repeating |= failed
 
     def _warn_of_early(self, group: str, topic: str) -> None:
         if (group, topic) not in self._early:

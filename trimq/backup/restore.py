@@ -24,6 +24,7 @@ from pathlib import Path
 
 import anyio
 import anyio.to_thread
+import msgspec
 
 import trimq
 from trimq.admin.replica_groups import is_trimq
@@ -48,8 +49,10 @@ from trimq.backup.cluster import (
     replica_groups,
     restrict,
     set_offsets,
+    set_progress,
     spans,
     warn_of_other_queues,
+    warn_of_repeats,
 )
 from trimq.backup.delayed import LEAD_MS, Named, SavedDelays, postponed
 from trimq.backup.destination import Destination, pair
@@ -67,6 +70,7 @@ from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, RETRY_PREFIX, is_deri
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.remoting.system import SystemClock
+from trimq.wire.body.holds import QueueProgress
 from trimq.wire.reasons import Reason
 
 __all__ = [
@@ -169,8 +173,9 @@ class QueueCopier:
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
             messages.append((message, _text(properties, message.id), self.queue))
+        used = [record.reconsume_times for record in records] if self.queue.topic.startswith(RETRY_PREFIX) else []
         with anyio.move_on_after(PATIENCE_S):
-            return await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED))
+            return await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED), used_attempts=used)
         return [SendUnknown("timed out waiting for a response")] * len(records)
 
     async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
@@ -309,6 +314,8 @@ async def restore(
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
         await warn_if_read(mq, offsets, {each.queue: each.before for each in done})
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
+        progress = {place: found for each in done for place, found in each.progress.items() if place not in ahead}
+        warn_of_repeats(await set_progress(mq, offsets, progress))
         for span, each in zip(queues, done, strict=True):
             await put_marks(mq, each.queue, marks.get(span.place, ()), each.moved_to.__getitem__)
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
@@ -461,7 +468,7 @@ def _chosen(manifest: Manifest, topics: Sequence[str]) -> dict[str, BrokerLayout
             if group in offsets or retry_topic(group) in configs
         }
         if configs:
-            found[name] = BrokerLayout(cluster=broker.cluster, topics=configs, groups=groups, offsets=offsets)
+            found[name] = msgspec.structs.replace(broker, topics=configs, groups=groups, offsets=offsets)
     missing = [topic for topic in topics if not any(topic in broker.topics for broker in found.values())]
     if missing:
         raise BadRequest(f"topic {', '.join(missing)} is not in the backup", advice="its backup.json lists the topics")
@@ -474,6 +481,7 @@ class _Queue:
     messages: int
     before: int
     offsets: Mapping[tuple[str, trimq.Queue], int]
+    progress: Mapping[tuple[str, trimq.Queue], QueueProgress]
     savepoint_ends: Mapping[str, int]
     moved_to: Mapping[int, int]
     """Source → destination offset, for the offsets that the backup refers to."""
@@ -501,24 +509,32 @@ async def _restore_queue(
     }
     savepoint_ends = {name: ends[span.place] for name, ends in savepoints.items() if span.place in ends}
     marked = [offset + step for offset in marks.get(span.place, ()) for step in (0, 1)]
+    saved = {
+        group: found for group in committed if (found := brokers[span.broker].progress_of(group, span.place)).pairs
+    }
+    marked += [offset for found in saved.values() for offset in found.bounds]
     moved_to = dict.fromkeys([*committed.values(), *savepoint_ends.values(), *marked], 0)
+    unplaced = sorted(moved_to, reverse=True)
     oldest, before = await reader.bounds(target)
     copy = producers.copier(target, compacted=brokers[span.broker].is_compacted(span.topic))
     count = 0
     async with aclosing(_compared(reader, folder, span, target, (oldest, before))) as batches:
         async for records, there in batches:
-            for offset in moved_to:
-                moved_to[offset] += bisect_left(records, offset, key=lambda record: record.queue_offset)
+            while unplaced and records and unplaced[-1] <= records[-1].queue_offset:
+                offset = unplaced.pop()
+                moved_to[offset] = count + bisect_left(records, offset, key=lambda record: record.queue_offset)
             if there < len(records):
                 places = await copy.put(records[there:])
                 if places != list(range(count + there, count + len(records))):
                     raise _unrelated_messages(target)
             count += len(records)
             moved(len(records))
+    moved_to |= dict.fromkeys(unplaced, count)
     delivered = await _delivered(reader, target, count, delayed) if before > count else []
     offsets = {(group, target): moved_to[offset] for group, offset in committed.items()}
     ends = {name: moved_to[offset] for name, offset in savepoint_ends.items()}
-    return _Queue(target, count, min(before, count), offsets, ends, moved_to, delivered)
+    progress = {(group, target): found.translated(moved_to.__getitem__) for group, found in saved.items()}
+    return _Queue(target, count, min(before, count), offsets, progress, ends, moved_to, delivered)
 
 
 async def _compared(

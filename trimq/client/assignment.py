@@ -6,7 +6,8 @@ queue. The offset is committed immediately, even for an empty queue, so that a l
 again.
 
 Releasing a queue commits its offset before unlocking it, so that the next owner starts where this one stopped. The next
-owner of a held queue (`Holds`) waits for that, so such a queue is released only when its running handlers have ended.
+owner of a held queue (`Holds`) waits for that. The messages that still run are lent (`Loans`). An ordered queue, and
+one whose brokers know no loans, is released only when its running handlers have ended.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import anyio.to_thread
 
 from trimq.client.connection import Instance
 from trimq.client.holds import Holds, Taken
+from trimq.client.loans import Loan, Loans
 from trimq.client.model import Filter, Queue, Rebalance, Start, Tag
 from trimq.client.offset_store import PARALLEL, LocalOffsets
 from trimq.client.options import PushOptions
@@ -37,6 +39,7 @@ from trimq.client.timing import map_concurrently
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.names import retry_topic
+from trimq.wire.body.holds import PAIRS_MAX
 from trimq.wire.headers.pull import NO_EPOCH
 
 __all__ = ["REBALANCE_S", "Assignment"]
@@ -64,6 +67,9 @@ SETTLE_S = 10.0
 
 FLUSH_S = 3.0
 """The timeout of the final commit."""
+
+LENT_MAX = PAIRS_MAX // 2
+"""A queue with more running messages waits for them, since they would not fit into its release."""
 
 LAST_COMMIT_S = 1.0
 """If that fails, the time for leaving the offsets with a replica that has no leader."""
@@ -116,6 +122,9 @@ class Assignment:
         """The readers of released queues whose final offsets are being stored."""
         self._holds = holds
         self._offsets = holds.offsets
+        self._loans = Loans(holds, sink)
+        self._has_resigned = False
+        """Whether it has left the group, although handlers still run."""
         self._draining: set[Reader] = set()  # membership only
         """The readers of queues that are no longer assigned, and are released when their handlers have ended."""
         path = options.offsets_file
@@ -252,7 +261,7 @@ class Assignment:
         """Commit the current offsets now, and return whether that has succeeded."""
         if self._local is not None:
             return await self._local.flush()
-        return self._broadcast or await self._holds.commit()
+        return self._broadcast or all([await self._holds.commit(), await self._loans.flush()])
 
     def reset(self, offsets: Mapping[Queue, int]) -> None:
         """Seek the assigned queues to the offsets to which the brokers have reset the group."""
@@ -274,9 +283,25 @@ class Assignment:
             for queue in self._holds.unread:
                 self._holds.release(queue)
             await self._release(tuple(self.readers), last=True)
+            with anyio.move_on_after(FLUSH_S):
+                await self._loans.give_back()
             if self._ordered:
                 # locks that were acquired for queues without a reader yet
                 await self._locks.release(self._locks.held)
+
+    async def resign(self) -> bool:
+        """Hand all queues over while handlers still run, if that is possible. The caller then leaves the group."""
+        async with self._rebalance_lock:
+            readers = self.readers.values()
+            if self._scope.cancel_called or not readers or not all(map(self._may_lend, readers)):
+                return False
+            if any(self._sink.has_unblocked(reader.lease) for reader in readers):
+                return False  # the application may still settle those messages
+            self._has_resigned = True
+            queues = tuple(self.readers)
+            await self._release(queues, lends=True)
+            self._notify(frozenset(), frozenset(queues))
+            return True
 
     def forget_topics(self) -> None:
         """Undo `discover`."""
@@ -298,7 +323,7 @@ class Assignment:
     async def _rebalance(self) -> bool:
         """Acquire and release queues, and return whether the assignment is complete."""
         async with self._rebalance_lock:
-            return await self._rebalance_locked()
+            return self._has_resigned or await self._rebalance_locked()
 
     async def _rebalance_locked(self) -> bool:
         topics = {topic: topic != self.retry_topic for topic in self.topics}
@@ -340,8 +365,18 @@ class Assignment:
         return tuple(idle)
 
     async def _drain(self, reader: Reader) -> None:
-        await self._sink.drain(reader.lease)
-        await self._revoke(reader)
+        if self._may_lend(reader):
+            await self._sink.drain_unblocked(reader.lease)
+        if self._may_lend(reader):
+            await self._revoke(reader, lends=True)
+        else:
+            await self._sink.drain(reader.lease)
+            await self._revoke(reader)
+
+    def _may_lend(self, reader: Reader) -> bool:
+        """A suspect stays with its queue, whose hold counts its crashes."""
+        fits = len(self._sink.running(reader.lease)) <= LENT_MAX
+        return self._holds.may_lend(reader.queue) and reader.lease.history.running is None and fits
 
     def hold_lost(self, queue: Queue) -> None:
         """Give up a queue that another member has taken, because the broker took this one for dead."""
@@ -351,9 +386,9 @@ class Assignment:
         self._draining.add(reader)
         self._tasks.start_soon(self._revoke, reader)
 
-    async def _revoke(self, reader: Reader) -> None:
+    async def _revoke(self, reader: Reader, *, lends: bool = False) -> None:
         if self.readers.get(reader.queue) is reader:
-            await self._release((reader.queue,))
+            await self._release((reader.queue,), lends=lends)
             self._notify(frozenset(), frozenset([reader.queue]))
             self.rebalance_soon()
         self._draining.discard(reader)
@@ -448,13 +483,13 @@ class Assignment:
             return await self._api.offset_at(queue, joined_ms)
         return await self._api.offset_of(queue, start)
 
-    async def _release(self, queues: tuple[Queue, ...], *, last: bool = False) -> None:
+    async def _release(self, queues: tuple[Queue, ...], *, last: bool = False, lends: bool = False) -> None:
         """Release queues. This is shielded, because a partly released queue would stay locked for a minute."""
         with anyio.CancelScope(shield=True):
             if self._ordered:
                 await self._settle(queues)
             with anyio.move_on_after(FLUSH_S):
-                await self._commit_and_unlock(queues, last=last)
+                await self._commit_and_unlock(queues, last=last, lends=lends)
             with anyio.move_on_after(LAST_COMMIT_S):
                 await self._holds.commit_unreleased()
             for queue in queues:
@@ -468,7 +503,7 @@ class Assignment:
                 for reader in readers:
                     tasks.start_soon(self._sink.settle, reader.lease)
 
-    async def _commit_and_unlock(self, queues: tuple[Queue, ...], *, last: bool) -> None:
+    async def _commit_and_unlock(self, queues: tuple[Queue, ...], *, last: bool, lends: bool) -> None:
         """With `last`, also repeat the earlier releases that failed."""
         consumed: dict[Queue, int] = {}
         for queue in queues:
@@ -484,8 +519,13 @@ class Assignment:
                     extra={"queue": str(queue)},
                 )
                 self._locks.forget(queue)
-            self._holds.release(queue, reader)
-            reader.drop()
+            running = tuple(sorted(self._sink.running(reader.lease))) if lends else ()
+            serial = self._holds.release(queue, reader, running)
+            if running:
+                self._loans.add(loan := Loan(reader.lease, serial, running))
+                self._tasks.start_soon(self._loans.run, loan)
+            else:
+                reader.drop()
         if self._local is not None:
             await self._local.flush(consumed)
         await self._holds.flush(None if last else consumed)

@@ -83,6 +83,8 @@ class Outgoing(msgspec.Struct, gc=False):
     """True if it must not share a request with other messages."""
     placed_as: Message | None = None
     """The message whose keys select the queue, if that is not `message`."""
+    used_attempts: int = 0
+    """For the copy of a retry. It must be sent alone."""
 
 
 def prepare(
@@ -356,7 +358,7 @@ def send_fields(queue: Queue, messages: Sequence[Outgoing], producer_group: str,
     """Return a send's header fields (SendMessageRequestHeaderV2), without the producer's sequence."""
     head = messages[0]
     batch = len(messages) > 1
-    return {
+    fields = {
         "a": producer_group,
         "b": queue.topic,
         "c": "TBW102",
@@ -371,6 +373,9 @@ def send_fields(queue: Queue, messages: Sequence[Outgoing], producer_group: str,
         "m": "true" if batch else "false",
         "n": queue.group,
     }
+    if head.used_attempts:  # with a limit above them, or RocketMQ would make it a dead letter
+        fields |= {"j": str(head.used_attempts), "l": str(head.used_attempts + 1)}
+    return fields
 
 
 def atomic_body(messages: Iterable[tuple[Queue, Outgoing]]) -> bytes:

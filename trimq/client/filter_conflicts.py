@@ -22,7 +22,7 @@ ConflictReport: TypeAlias = "Mapping[str, str] | None"
 _ADVICE = "give all members the same topics and filters, or use separate consumer groups"
 
 
-LOST_MESSAGES = f"members of this consumer group subscribe differently and lose messages: {_ADVICE}"
+LOST_MESSAGES = f"members of this consumer group subscribe differently and lose messages or stop queues: {_ADVICE}"
 SHARED_JOBS = (
     "another worker has a different task with this name, and they run each other's jobs:"
     " give each service an App(name=...)"

@@ -46,7 +46,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
-__all__ = ["Holds", "Taken"]
+__all__ = ["RENEW_S", "RETRY_S", "Holds", "Taken"]
 
 log = library_log(__name__)
 
@@ -93,6 +93,7 @@ class _Claim:
     is_shared: bool = False
     """True if another consumer with this client id holds the queue. Both read it, as in RocketMQ."""
     inherited: Stamps = ()
+    may_lend: bool = False
 
     def stamps(self, lease: QueueLease) -> Stamps:
         return tuple((dict(self.inherited) | lease.stamps).items())
@@ -106,8 +107,17 @@ class Holds:
     """The holds and commits of one member. `lost` is called with a queue that another member has taken."""
 
     def __init__(
-        self, instance: Instance, consumer_group: str, readers: Mapping[Queue, Reader], lost: Callable[[Queue], None]
+        self,
+        instance: Instance,
+        consumer_group: str,
+        readers: Mapping[Queue, Reader],
+        lost: Callable[[Queue], None],
+        *,
+        borrows: bool = False,
     ) -> None:
+        self.loans_changed: Callable[[QueueLease], None] = lambda _: None
+        """Called when some of a lease's borrowed messages may have been finished or given back."""
+        self._borrows = borrows
         self.offsets = OffsetStore(BrokerApi(instance), consumer_group, self._uid_of)
         """Commits the offsets of the queues that are not held."""
         self._instance = instance
@@ -133,6 +143,10 @@ class Holds:
     def is_held(self, queue: Queue) -> bool:
         claim = self._claims.get(queue)
         return claim is not None and claim.resets is not None
+
+    def may_lend(self, queue: Queue) -> bool:
+        """Return whether the queue can be released while its handlers run."""
+        return self.is_held(queue) and self._claims[queue].may_lend
 
     @property
     def unread(self) -> list[Queue]:
@@ -200,7 +214,7 @@ class Holds:
         claim.sent = replace(
             change, action="keep", resets=result.resets, offset=result.offset, progress=result.progress
         )
-        claim.is_stored = True
+        claim.is_stored, claim.may_lend = True, result.lends
         if result.resets:
             self._doubt([queue])  # the next keep tells every later leader that the reset was followed
         if result.offset is not None:
@@ -221,7 +235,7 @@ class Holds:
                 self._due = anyio.Event()
                 if anyio.current_time() >= checked_at + COMMIT_EVERY_S:
                     checked_at = anyio.current_time()
-                    self._doubt(filter(self._has_unsafe_copies, self._claims))
+                    self._doubt([*filter(self._has_unsafe_copies, self._claims), *self._borrowing()])
                 if anyio.current_time() - renewed_at >= RENEW_S:
                     renewed_at = anyio.current_time()
                     self._doubt([queue for queue in self._claims if self.is_held(queue)])
@@ -233,6 +247,14 @@ class Holds:
 
     def _has_unsafe_copies(self, queue: Queue) -> bool:
         return queue in self._readers and bool(self._claims[queue].stamps(self._readers[queue].lease))
+
+    def _borrowing(self) -> list[Queue]:
+        return [queue for queue, reader in self._readers.items() if reader.lease.history.lent and queue in self._claims]
+
+    def check_loans(self) -> None:
+        """Find out what has become of the messages that ran at earlier holders."""
+        if queues := self._borrowing():
+            self.check_soon(queues)
 
     def _queues(self) -> list[Queue]:
         releases = (queue for queue in self._releases if self._is_recent(queue) or self._is_routed(queue))
@@ -384,6 +406,7 @@ class Holds:
             uid=str(reader.uid or ""),
             resets=claim.resets,
             confirmed=claim.confirmed,
+            epoch=reader.epoch,
             offset=offset,
             progress=progress,
             stamps=stamps,
@@ -409,7 +432,12 @@ class Holds:
         elif claim.sent is change:
             claim.resets, claim.confirmed, claim.is_stored = result.resets, change.offset or 0, True
             claim.sent, claim.answered = replace(change, resets=result.resets), doubts
+            claim.may_lend = result.lends
             self.offsets.assume(queue, claim.confirmed)
+        if result.status == "held" and self._readers[queue].lease.history.lent:
+            claim.inherited = tuple((dict(claim.inherited) | dict(result.stamps)).items())
+            self._readers[queue].lease.history.learn(result.progress)
+            self.loans_changed(self._readers[queue].lease)
 
     def _not_held(self, queue: Queue, change: HoldChange, result: HoldResult | None) -> None:
         """Record that a change had no effect. Without a result, an existing hold remains, and is updated later."""
@@ -422,25 +450,45 @@ class Holds:
 
     # Releasing
 
-    def release(self, queue: Queue, reader: Reader | None = None) -> None:
-        """Record a queue's final progress, which the next `flush` stores. None of its messages may start any more."""
+    def release(self, queue: Queue, reader: Reader | None = None, lent: tuple[int, ...] = ()) -> int:
+        """Record a queue's final progress, which the next `flush` stores. None of its messages may start any more.
+
+        Return the id of the loan of the messages `lent`.
+        """
         if queue not in self._claims:
-            return
+            return 0
         self._unstored.discard(queue)
         if reader is not None and self._has_changed(queue, reader):
             self._unstored.add(queue)
         claim = self._claims.pop(queue)
         change = HoldChange(mq=_mq(queue), action="release", serial=next(self._serials), resets=claim.resets)
         if reader is not None:
+            progress = replace(reader.lease.progress(), window=0, running=None, lent=lent)
+            room = PAIRS_MAX - len(progress.attempts) - len(lent)
             change = replace(
                 change,
                 uid=str(reader.uid or ""),
                 confirmed=claim.confirmed,
+                epoch=reader.epoch,
                 offset=reader.process.commit_offset,
-                progress=replace(reader.lease.progress(), window=0, running=None),
+                progress=replace(progress, finished=progress.finished[:room]),
                 stamps=claim.stamps(reader.lease),
             )
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
+        return change.serial
+
+    async def settle(self, lease: QueueLease, loan: int, progress: QueueProgress) -> bool:
+        """Report on a loan, and return whether the broker still has it. Raises `TrimqError`."""
+        queue, outcomes = lease.reader.queue, list[_Outcome]()
+        if queue in self._releases and await self.flush([queue]):
+            raise _NotNow(f"{queue} is not released yet")
+        uid, stamps = str(lease.reader.uid or ""), tuple(lease.stamps.items())
+        change = HoldChange(mq=_mq(queue), action="settle", serial=loan, uid=uid, progress=progress, stamps=stamps)
+        await self._exchange({queue: change}, lambda _, outcome: outcomes.append(outcome))
+        (outcome,) = outcomes
+        if isinstance(outcome, HoldResult):
+            return outcome.status == "held"
+        raise outcome or _NotNow(f"{queue.group} cannot hold queues now")
 
     async def commit_unreleased(self) -> None:
         """Commit the offsets of the releases that failed. Without a leader, a replica keeps them for the next one."""
@@ -486,7 +534,11 @@ class Holds:
         if not await self._is_trimq(group):
             return dict.fromkeys(changes)
         body = HoldRequest(
-            consumerGroup=self._group, clientId=self._instance.client_id, token=self._token, changes=[*changes.values()]
+            consumerGroup=self._group,
+            clientId=self._instance.client_id,
+            token=self._token,
+            changes=[*changes.values()],
+            borrows=self._borrows,
         )
         response = await self._instance.call(group, Command(code=RequestCode.HOLD_QUEUES, body=body.to_json()))
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

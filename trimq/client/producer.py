@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import cycle
+from itertools import chain, cycle, repeat
 
 import anyio
 import anyio.abc
@@ -465,20 +465,27 @@ class Producer:
             return _receipt(slot)
 
     async def send_stored(
-        self, messages: Iterable[tuple[Message, str, Queue | None]], *, keep: Collection[bytes] = ()
+        self,
+        messages: Iterable[tuple[Message, str, Queue | None]],
+        *,
+        keep: Collection[bytes] = (),
+        used_attempts: Iterable[int] = (),
     ) -> list[Receipt | TrimqError]:
         """Import previously stored messages in order, and return a receipt or an error for each.
 
         The sends are pipelined. Each item is a message, its stored property string, and its queue or None. The property
         string replaces the `Message` fields that are stored as properties. Properties that a broker added are dropped
         from it, except those in `keep`. Without a queue, the message's keys select one, or else the stored keys do.
+        For retries, `used_attempts` has each message's count.
         """
         slots: list[Slot | TrimqError] = []
         until = self._in_flight.loop.bounded_deadline(self._instance.default_timeout)
-        for message, properties, queue in messages:
+        for (message, properties, queue), attempts in zip(messages, chain(used_attempts, repeat(0)), strict=False):
             try:
                 raw = imports.properties_for(properties.encode(errors="replace"), message.topic, keep=keep)
                 outgoing = prepare(message, self._compress_over, self._compression, stored=raw.decode())
+                if attempts:
+                    outgoing.used_attempts, outgoing.alone = attempts, True
                 if queue is None:
                     outgoing.placed_as = with_stored_keys(message, raw)
                 slots.append(await self._admit(message, queue, outgoing=outgoing, until=until))

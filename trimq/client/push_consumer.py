@@ -63,6 +63,9 @@ def describe(
     )
 
 
+RESIGN_AFTER_S = 1.0
+"""How long a stopped consumer keeps its queues for its handlers. Most end by then, and it leaves in one step."""
+
 LISTENER_MAX = 256
 """The number of changes buffered for a slow listener. Older ones are dropped."""
 
@@ -167,7 +170,7 @@ class PushConsumer:
         self._changes = RebalanceListeners()
         readers: dict[Queue, Reader] = {}
         self._running = ConsumerStats(instance, options, readers)
-        holds = Holds(instance, options.group, readers, self._hold_lost)
+        holds = Holds(instance, options.group, readers, self._hold_lost, borrows=not options.ordered)
         self._engine: Engine[Pushed] = Engine(instance, options, tasks.start_soon)
         self._source = QueueSource(self._engine, options, readers, self._running, holds)
         self._assignment = Assignment(instance, options, readers, self._source, holds, tasks, self._changed)
@@ -335,6 +338,7 @@ class PushConsumer:
 
     def _ids_changed(self) -> None:
         self._assignment.rebalance_soon()
+        self._source.holds.check_loans()
 
     def _refetch(self, topic: str) -> None:
         topics = topic, self._assignment.retry_topic
@@ -383,6 +387,13 @@ class PushConsumer:
         self._stopped.set()
         self._source.stop()
         self._changes.end()
+
+    async def _resign_when_stopped(self) -> None:
+        """Let the other members have the queues if handlers still run a while after `stop`."""
+        await self._stopped.wait()
+        await anyio.sleep(RESIGN_AFTER_S)
+        if self._engine.runner.blocks and await self._assignment.resign():
+            self._instance.remove_consumer(self)
 
     async def _leave(self) -> None:
         """Stop, commit the offsets and leave the group, so that others take over the queues. It can be repeated."""
@@ -437,6 +448,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                     await tasks.start(assignment.run, wildcards.run)
                 else:
                     await tasks.start(assignment.run)
+                tasks.start_soon(consumer._resign_when_stopped)
                 if not options.ordered and not options.broadcast and options.limits.process_s != inf:
                     tasks.start_soon(watch_blocks, consumer._engine, options.handler_timeout_s)
                 yield consumer

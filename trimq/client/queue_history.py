@@ -17,11 +17,13 @@ ATTEMPTS_MAX = PAIRS_MAX // 4
 class QueueHistory:
     """A `QueueProgress` that its owner keeps up to date."""
 
-    __slots__ = ("attempts", "blamed", "delayed", "inherited", "probation", "running", "suspects", "window")
+    __slots__ = ("attempts", "blamed", "delayed", "inherited", "lent", "probation", "running", "suspects", "window")
 
     def __init__(self, progress: QueueProgress = NO_PROGRESS) -> None:
         self.inherited = progress.finished
         """The offsets that earlier owners have finished."""
+        self.lent = frozenset(progress.lent)
+        """The offsets that still run at earlier owners."""
         self.attempts = dict(progress.attempts)
         self.probation = progress.probation
         self.window = progress.window
@@ -39,6 +41,11 @@ class QueueHistory:
     def _with_attempt(self, message: Received) -> Received:
         failures = self.attempts.get(message.offset, 1) - 1
         return replace(message, attempt=message.attempt + failures) if failures > 0 else message
+
+    def learn(self, news: QueueProgress) -> None:
+        """Take in what has become of the lent messages."""
+        self.inherited = union([*self.inherited, *news.finished])
+        self.lent &= frozenset(news.lent)
 
     def failed(self, offset: int) -> None:
         """Count an attempt that has failed in place."""

@@ -174,12 +174,14 @@ class Sink(Protocol):
 class QueueLease:
     """A queue from an assignment or seek until the next one. Outcomes from before then have no effect."""
 
-    __slots__ = ("history", "leaving", "process", "reader", "stamps")
+    __slots__ = ("borrowed", "history", "leaving", "process", "reader", "stamps")
 
     def __init__(self, reader: Reader, offset: int, history: QueueHistory | None = None) -> None:
         self.reader = reader
         self.process = ProcessQueue(offset)
         self.history = history or QueueHistory()
+        self.borrowed: dict[int, Received] = {}
+        """The fetched messages that are `QueueHistory.lent`. They stay unfinished, and do not start."""
         self.leaving = False
         """True once delivery has stopped because the queue is being released."""
         self.stamps: dict[str, int] = {}

@@ -32,7 +32,7 @@ from trimq.message.names import retry_topic
 from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.properties import RETRIED_DLQ
 from trimq.message.retry import DELAY_MAX_S, Failure, RetryPolicy
-from trimq.wire.body.holds import Delay
+from trimq.wire.body.holds import Delay, includes
 
 __all__ = ["Pushed", "QueueDelivery", "QueueSource"]
 
@@ -63,6 +63,7 @@ class QueueSource:
         self.options = options
         self.stats = stats
         self.holds = holds
+        holds.loans_changed = self._loans_changed
         self.pauses = Pauses()
         self.probation = Probation(engine, holds)
         self.parked: list[QueueDelivery] = []
@@ -131,7 +132,7 @@ class QueueSource:
         return max(self._limits.messages // max(len(self._readers), 1), QUEUE_CAPACITY_MIN)
 
     def capacity(self, reader: Reader) -> int:
-        return self._share() - len(reader.process)
+        return self._share() - len(reader.process) + len(reader.lease.borrowed)
 
     def has_capacity(self, reader: Reader) -> bool:
         # Wait until half of the share is free, because many small reads are inefficient.
@@ -149,8 +150,19 @@ class QueueSource:
         self.engine.retries.prefetch(lease.reader.queue, self.engine.spawn)
         self.stats.pulled(lease.reader, len(messages))
         self._bytes_held += sum(len(message.body) for message in messages)
+        if lent := lease.history.lent:
+            lease.borrowed |= {message.offset: message for message in messages if message.offset in lent}
+            messages = [message for message in messages if message.offset not in lent]
         lane = lease.reader.queue if self.options.ordered else None
         self._runner.add({QueueDelivery(self, lease, message, lane): message for message in messages})
+
+    def _loans_changed(self, lease: QueueLease) -> None:
+        for offset in sorted(lease.borrowed.keys() - lease.history.lent):
+            message = lease.borrowed.pop(offset)
+            if includes(lease.history.inherited, offset):
+                self.finished(lease, message)
+            elif not lease.is_over:
+                self._runner.add({QueueDelivery(self, lease, message, None): message})
 
     def probed(self) -> None:
         parked, self.parked = self.parked, []
@@ -245,20 +257,39 @@ class QueueSource:
         """Return whether a retry or a dead letter of this lease is not stored yet."""
         return any(each.state is SETTLING and each.lease is lease for each in self._runner.active)
 
+    def running(self, lease: QueueLease) -> set[int]:
+        """Return the offsets of a lease's messages that are in a handler, or whose outcome is being stored."""
+        blocks = self._runner.blocks
+        return {
+            each.offset
+            for each in self._runner.active
+            if isinstance(each, QueueDelivery) and each.lease is lease and (each in blocks or each.state is SETTLING)
+        }
+
+    def has_unblocked(self, lease: QueueLease) -> bool:
+        """Return whether the application has a message of this lease outside a block."""
+        active, blocks = self._runner.active, self._runner.blocks
+        return any(each.state is RUNNING and each.lease is lease and each not in blocks for each in active)
+
+    async def drain_unblocked(self, lease: QueueLease) -> None:
+        """Wait for those messages, but only briefly, because the application may never settle them."""
+        with anyio.move_on_after(CLOSE_GRACE_S):
+            await self.engine.until(lambda: not self.has_unblocked(lease))
+
     async def drain(self, lease: QueueLease) -> None:
         """Wait until the application has finished with a queue that delivers no more, and its outcomes are stored.
 
         A message outside a block is waited for only briefly, because the application may never settle it.
         """
         queue, until = lease.reader.queue, self.engine.until
-        with anyio.move_on_after(self._patience_s):
+        with anyio.move_on_after(self.patience_s):
             with anyio.move_on_after(CLOSE_GRACE_S):
                 await until(lambda: not self.is_busy(queue))
             await until(lambda: not self.has_blocks(queue))
         await until(lambda: not self.is_storing(lease))
 
     @property
-    def _patience_s(self) -> float:
+    def patience_s(self) -> float:
         """How long other work waits for a handler: until its timeout is settled, or as if it had the default one."""
         limit_s = self.options.handler_timeout_s
         if limit_s == inf:

@@ -35,6 +35,7 @@ from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, R
 from trimq.message.record import renumbered, unpack_records
 from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import MQ, CheckClientRequest, ConsumerIdList, LockRequest, LockResponse, RawSubscription
+from trimq.wire.body.holds import QueueProgress
 from trimq.wire.body.timers import TimerList
 from trimq.wire.codes import VERSION_5, RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -179,6 +180,18 @@ class BrokerApi:
             RequestCode.UPDATE_CONSUMER_OFFSET,
             commit_ext(consumer_group, queue, offset, set_back, uid, tool=tool),
         )
+
+    async def import_progress(self, consumer_group: str, queue: Queue, offset: int, progress: QueueProgress) -> bool:
+        """Store what a group has finished and tried after its offset. Return False if the broker cannot."""
+        ext = commit_ext(consumer_group, queue, offset, False, None, tool=True)
+        command, owner = (
+            Command(code=RequestCode.IMPORT_POSITION, ext=ext, body=progress.to_json()),
+            await self._owner(queue),
+        )
+        response = await self._instance.call(owner, command)
+        if response.code not in (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED):
+            raise refusal(response, owner)
+        return response.code == ResponseCode.SUCCESS and "ignored" not in response.ext
 
     async def require_all(self, topic: str) -> None:
         """Raise `NoRoute` if a replica group is down, whose queues the topic's route then lacks."""

@@ -264,6 +264,8 @@ class RequestCode(IntEnum):
     """trimq extension, broker to client: refresh the routes of some topics."""
     CLAIM_SCHEDULE = 9123
     """trimq extension: ask whether a worker is the last to have started of those that decide on a task's schedule."""
+    IMPORT_POSITION = 9124
+    """trimq extension: store what a consumer group has finished and tried after its offset in a queue."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import due_of
-from broker.filter.selection import FilterCache, FilterError, expiry_ms
+from broker.filter.selection import FilterCache, FilterError, accepts, expiry_ms
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import DELAY_OFFSETS, REDRIVEN
@@ -18,7 +18,6 @@ from broker.metadata.skips import Cause
 from trimq.message import names, properties
 from trimq.message.imports import redrive_group
 from trimq.message.record import Record
-from trimq.message.tags import tags_code
 from trimq.wire.body import jobs
 from trimq.wire.body.holds import includes
 from trimq.wire.body.jobs import JobRow, JobState
@@ -147,7 +146,7 @@ class Judge:
         if (lease := cursor.lease(copy.offset)) is not None and not (lease.ordered and cursor.was_pushed(copy.offset)):
             return self._leased(row, record, queue, cursor, lease)
         if copy.offset >= cursor.next and not includes(cursor.pushed.finished, copy.offset):
-            return self._unread(reader, row, record, queue)
+            return self._unread(reader, row, record, queue, cursor)
         return self._finished(reader, row, record, queue, cursor)
 
     def _delayed(self, reader: Reader, row: JobRow, record: Record) -> JobRow:
@@ -194,9 +193,16 @@ class Judge:
             return replace(row, state=JobState.WAITING, sinceMs=row.storedMs)
         return replace(row, state=JobState.SCHEDULED, dueMs=due_ms)
 
-    def _unread(self, reader: Reader, row: JobRow, record: Record, queue: Queue) -> JobRow:
+    def _unread(self, reader: Reader, row: JobRow, record: Record, queue: Queue, cursor: Cursor) -> JobRow:
+        """No pop has reached it. A push consumer may have, and has told so much with its last commit."""
+        pushed = cursor.pushed
+        row = replace(row, attempt=row.attempt + cursor.failures([row.offset]).get(row.offset, 0))
+        if row.offset in cursor.lent or row.offset == pushed.running:
+            return replace(row, state=JobState.RUNNING, attempt=row.attempt + 1)
         if reason := self._why_undeliverable(record, row.offset, queue) or self._why_unwanted(reader, record):
             return _gone(row, reason)
+        if pushed.delayed is not None and pushed.delayed.offset == row.offset:
+            return replace(row, state=JobState.RETRYING, dueMs=pushed.delayed.due_ms)
         return replace(row, state=JobState.WAITING, sinceMs=row.storedMs)
 
     def _finished(self, reader: Reader, row: JobRow, record: Record, queue: Queue, cursor: Cursor) -> JobRow:
@@ -239,9 +245,7 @@ class Judge:
             wanted = self.filters.known(expression, kind) or self.filters.compile(expression, kind)
         except FilterError:
             return ""
-        code = tags_code(properties.get(record.properties, b"TAGS") or b"")
-        has_tag = wanted.codes is None or code in wanted.codes
-        return "" if has_tag and (wanted.test is None or wanted.test(record.properties)) else jobs.FILTERED
+        return "" if accepts(wanted, record.properties) else jobs.FILTERED
 
 
 def _gone(row: JobRow, reason: str) -> JobRow:

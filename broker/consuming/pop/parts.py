@@ -45,6 +45,8 @@ class Part:
     skipped: bool = False
     """Whether messages were skipped for good, because they have expired or a push consumer has finished them."""
     is_filtered: bool = False
+    is_stopped: bool = False
+    """Whether the next message is for a member with another filter."""
     expanded: int = 0
     """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
     incomplete: bool = False
@@ -90,6 +92,8 @@ class Part:
 
     @property
     def has_more(self) -> bool:
+        if self.is_stopped:
+            return False
         return self.rest > 0 if self.returned else self.next < self.queue.bounds()[1]
 
     def earlier(self) -> dict[int, Lease]:

@@ -91,7 +91,7 @@ class PopProcessor(Component):
         mode: ConsumeMode = "ordered" if wait.ordered or wait.by_key else "pop"
         max_attempts = max(header.max_attempts, 0)
         if not self._subscriptions.is_current(wait.group, wait.topic, mode, header.exp, max_attempts):
-            usage = Usage(mode, header.exp, header.exp_type, max_attempts)
+            usage = Usage(mode, header.exp, header.exp_type, max_attempts, takes_young=True)
             self._subscriptions.observe(wait.group, wait.topic, usage, "first" if wait.init == INIT_MIN else "last")
         self._server.serve(wait)
         return None

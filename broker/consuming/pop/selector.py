@@ -26,16 +26,18 @@ from broker.config import BrokerConfig
 from broker.consuming.change import Change
 from broker.consuming.consumer_groups import RECONNECT_S, GroupMembers
 from broker.consuming.cursor import Cursor, Cursors
+from broker.consuming.other_filters import Claim
 from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
 from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, KeysUnknown, key_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
+from broker.consuming.starts import Starts, StartUnknown
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import ALL, Selection
 from broker.hooks import Component
 from broker.index import Index
 from broker.log.admission import Admission
-from broker.metadata.clients import ClientTable
+from broker.metadata.clients import TRIMQ_LANGUAGE, ClientTable
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.state import Deleted
@@ -77,14 +79,6 @@ QUEUES_PER_POP = 64
 """In a topic with more queues, a pop counts the remaining messages and logs the start offsets of only about so many."""
 
 
-class NotInMemory(Exception):
-    """Raised when a consumer group's start offset in a queue cannot be determined without awaiting `Queue.is_young`."""
-
-    def __init__(self, queue: Queue) -> None:
-        super().__init__(queue.key)
-        self.queue = queue
-
-
 class PopSelector(Component):
     """The strategy of all subscriptions that read queue by queue: in turn, by priority or in order."""
 
@@ -97,6 +91,7 @@ class PopSelector(Component):
         counters: Counters,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        starts: Starts,
         cursors: Cursors,
         key_order: KeyOrder,
         full: set[tuple[int, int]],
@@ -108,6 +103,7 @@ class PopSelector(Component):
         self._counters = counters
         self._queues = queues
         self._subscriptions = subscriptions
+        self._starts = starts
         self._cursors = cursors
         self._key_order = key_order
         self._full = full
@@ -181,26 +177,20 @@ class PopSelector(Component):
             return max(first, cursor.next)
         if wait.init == INIT_MIN:
             return first
-        start = self._subscriptions.start(wait.group, queue.topic, queue.number)
-        if start is None and (since_ms := self._subscriptions.pattern_time(wait.group, queue.topic)) is not None:
-            start = self._subscriptions.pattern_starts.known(queue, since_ms)
-            if start is None:
-                raise NotInMemory(queue)
-        if start == 0:
-            return first
-        young = queue.young()
-        if young is None:
-            raise NotInMemory(queue)
-        return first if young else end if start is None else min(max(first, start), end)
+        start = self._starts.known(wait.group, queue, takes_young=True)
+        return end if start is None else min(max(first, start), end)
 
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
         if wait.active and not wait.query_only:
             self._subscriptions.check_unbound(wait.group)
         self._adopt_retries(wait)
+        wait.contest = None
+        if wait.group in self._members.in_conflict:
+            wait.contest = self._members.filters.contest(wait.group, wait.topic, wait.reply, wait.filter)
         try:
             return self._gather(wait)
-        except NotInMemory as missing:
+        except StartUnknown as missing:
             return Gathered(fetch=Fetch(partial(self._look_up_start, wait, missing.queue), missing.queue.is_remote(0)))
         except KeysUnknown as unknown:
             is_remote = unknown.queue.is_remote(unknown.offsets[0])
@@ -208,8 +198,7 @@ class PopSelector(Component):
 
     async def _look_up_start(self, wait: PopWait, queue: Queue) -> Gathered:
         """Read what decides where a consumer group starts: the offset at its pattern's time, and the queue's age."""
-        await self._subscriptions.find_start(wait.group, queue)
-        await queue.is_young(wait.group)
+        await self._starts.find(wait.group, queue, takes_young=True)
         return Gathered()
 
     async def _read_keys(self, wait: PopWait, unknown: KeysUnknown) -> Gathered:
@@ -228,13 +217,19 @@ class PopSelector(Component):
             if wait.own_retries is not None:
                 pulled = queue.number not in wait.own_retries
             else:
-                members = self._clients.consumer_group(wait.group)
-                pulled = members is not None and members.subscription(topic.name, None) is not None
+                pulled = self._may_be_pulled(wait.group, topic.name, self._cursors.at(group.gid, queue.key))
             if not pulled:
                 change = Change()
                 self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
                 if change:
                     self._cursors.write(change)
+
+    def _may_be_pulled(self, group: str, retries: str, cursor: Cursor) -> bool:
+        """Return whether a push member may read a retry queue. trimq's members say so by holding it."""
+        found = self._clients.consumer_group(group)
+        pulling = [] if found is None else [each for each in found.members.values() if retries in each.subscriptions]
+        all_hold = self._cursors.has_states and all(each.language == TRIMQ_LANGUAGE for each in pulling)
+        return bool(cursor.lent or (pulling and (cursor.holder or not all_hold)))
 
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
@@ -297,7 +292,7 @@ class PopSelector(Component):
             return Gathered()
         try:
             fresh = self.part(wait, part.flag, self._cursors.at(part.gid, part.key), queue, wait.count)
-        except (NotInMemory, KeysUnknown):
+        except (StartUnknown, KeysUnknown):
             return Gathered()
         if fresh is None or (fresh.start, bool(fresh.returned)) != (part.start, bool(part.returned)):
             return Gathered()
@@ -338,7 +333,7 @@ class PopSelector(Component):
     def part(self, wait: PopWait, flag: int, cursor: Cursor, queue: Queue, count: int) -> Part | None:
         """Return an empty part for `count` messages, or None if the queue is blocked.
 
-        Raises `NotInMemory` or `KeysUnknown`.
+        Raises `StartUnknown` or `KeysUnknown`.
         """
         if (holder := cursor.holder) and not self._take_from_holder(wait, cursor, holder):
             return None
@@ -374,6 +369,13 @@ class PopSelector(Component):
 
     def _take_from_holder(self, wait: PopWait, cursor: Cursor, holder: str) -> bool:
         """Return False if another client, a push member, has yet to hand this queue over."""
+        if not cursor.lent and self._has_left(wait, cursor, holder):
+            return True
+        if not wait.active:  # nothing wakes the pop if the holder dies
+            wait.deadline = min(wait.deadline, trio.current_time() + RECONNECT_S)
+        return False
+
+    def _has_left(self, wait: PopWait, cursor: Cursor, holder: str) -> bool:
         if not self._members.is_alive(wait.group, holder):
             cursor.revoke_hold(change := Change())
             if change:
@@ -382,11 +384,8 @@ class PopSelector(Component):
         group, retries = self._clients.consumer_group(wait.group), retry_topic(wait.group)
         connected = [] if group is None else group.with_id(holder)
         others = [member for member in connected if member.link.peer != wait.reply.peer]
-        if connected and not any(retries in member.subscriptions for member in others):
-            return True  # it is this client, or was restarted as a pop member
-        if not wait.active:  # nothing wakes the pop if the holder dies
-            wait.deadline = min(wait.deadline, trio.current_time() + RECONNECT_S)
-        return False
+        # It is this client, or was restarted as a pop member.
+        return bool(connected) and not any(retries in member.subscriptions for member in others)
 
     def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> bool:
         """Fill a part from memory. Return False if its messages must be fetched."""
@@ -412,6 +411,7 @@ class PopSelector(Component):
         part.next, finished = found.next_offset, part.cursor.pushed.finished
         part.is_filtered = part.flag == NORMAL and (wait.filter.codes, wait.filter.test) != (None, None)
         chains, key, taken = part.chains, b"", set[bytes]()
+        contest = wait.contest if part.flag == NORMAL else None
         for raw in found.parts:
             for head in iter_records(raw):
                 if finished and includes(finished, head.queue_offset):
@@ -419,6 +419,13 @@ class PopSelector(Component):
                     continue
                 if part.returned and not part.wants(head.queue_offset):
                     continue
+                if contest is not None and (claim := contest.claim(part.key, head)) is not Claim.TAKE:
+                    if claim is Claim.SKIP:
+                        continue
+                    part.next, part.is_stopped = head.queue_offset, True
+                    if not wait.active:  # nothing wakes the pop when the other member takes the message
+                        wait.deadline = min(wait.deadline, trio.current_time() + AGAIN_S)
+                    return
                 if chains is not None:
                     if len(part.offsets) >= count:
                         part.next = head.queue_offset
@@ -487,10 +494,11 @@ class PopSelector(Component):
 
 def _has_fixed_start(record: StoredSubscription, cursor: Cursor, queue: Queue) -> bool:
     """Return whether a later pop would start at the same offset in this queue, even if this one logs nothing."""
-    start = record.start_of(queue.number)
-    return cursor.committed is not None or start == 0 or (start is not None and queue.young() is False)
+    return cursor.committed is not None or record.start_of(queue.number) is not None
 
 
 def wanted_of(wait: PopWait, part: Part) -> Selection:
     """Return the filter for a queue. Retries are not filtered, because they have matched before."""
-    return wait.filter if part.flag == NORMAL else ALL
+    if part.flag != NORMAL:
+        return ALL
+    return wait.filter if wait.contest is None else wait.contest.union

@@ -261,7 +261,7 @@ async def test_statistics_count_message_sizes_and_send_backs(autojump_clock: Moc
         await trio.sleep(SAMPLE_S)
         for size in (100, 300):
             await user.send("T", b"x" * size)
-        stored = messages(await user.pull("T", 0, 0))
+        stored = messages(await user.pull("T", 0, 0, group="reader"))
         sizes = [message.stored_bytes for message in stored]
         await consumed(user, "T", 0, 2)
         back = {"offset": str(stored[0].position), "group": "g", "delayLevel": "0", "originTopic": "T"}

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable
 from operator import itemgetter
 from typing import Annotated, Final, Literal, TypeAlias
 
@@ -16,6 +17,8 @@ from trimq.wire.body.heartbeat import MQ
 
 __all__ = [
     "CHANGES_MAX",
+    "COPIED_PAIRS_MAX",
+    "LOAN_S",
     "NO_PROGRESS",
     "PAIRS_MAX",
     "Delay",
@@ -34,6 +37,10 @@ CHANGES_MAX: Final = 128
 """The most queues in one request, which becomes one entry."""
 PAIRS_MAX: Final = 1_024
 """The most finished ranges and attempts in one request, and so in one queue."""
+COPIED_PAIRS_MAX: Final = 20_480
+"""The most in a position that is copied. That is enough for all that a pop group can have in flight."""
+LOAN_S: Final = 60.0
+"""The timeout of a loan. Its consumer renews it every 20 s, and may have left the group."""
 
 _Natural: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 62)]
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
@@ -76,10 +83,38 @@ class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
     """The last suspect that was running at a crash."""
     delayed: Delay | None = None
     """The message of an ordered consumer that waits for its retry."""
+    lent: tuple[_Natural, ...] = ()
+    """The messages that still run at a consumer that has released the queue. In a change, those of its sender."""
 
     @property
     def pairs(self) -> int:
-        return len(self.finished) + len(self.attempts)
+        return len(self.finished) + len(self.attempts) + len(self.lent)
+
+    @property
+    def is_ascending(self) -> bool:
+        bounds = [bound for pair in self.finished for bound in pair]
+        return bounds == sorted(set(bounds))
+
+    @property
+    def end(self) -> int:
+        """The offset after the last message that is finished or has used attempts."""
+        return max(self.finished[-1][1] if self.finished else 0, self.attempts[-1][0] + 1 if self.attempts else 0)
+
+    @property
+    def bounds(self) -> list[int]:
+        """The offsets for which `translated` calls its function."""
+        singles = [offset + step for offset, _ in self.attempts for step in (0, 1)]
+        return [*(bound for pair in self.finished for bound in pair), *singles]
+
+    def translated(self, place: Callable[[int], int]) -> QueueProgress:
+        """Return the finished messages and attempts for a copy of the queue.
+
+        `place` maps an offset to that of the first copy at or after it. A range that has grown has other messages too.
+        """
+        ranges = ((end - first, place(first), place(end)) for first, end in self.finished)
+        finished = union([(first, end) for length, first, end in ranges if 0 < end - first <= length])
+        attempts = tuple((place(at), attempt) for at, attempt in self.attempts if place(at + 1) == place(at) + 1)
+        return QueueProgress(finished=finished, attempts=attempts)
 
 
 NO_PROGRESS: Final = QueueProgress()
@@ -87,15 +122,20 @@ NO_PROGRESS: Final = QueueProgress()
 
 class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     mq: MQ
-    action: Literal["take", "keep", "release"]
+    action: Literal["take", "keep", "release", "settle"]
     serial: _Natural
-    """Orders the changes of one consumer, so that a delayed request cannot undo a later one."""
+    """Orders the changes of one consumer, so that a delayed request cannot undo a later one.
+
+    In a settle, it is that of the release which began the loan.
+    """
     uid: str = ""
     """The uid of the queue that the offsets refer to, if known. It has more than 64 bits, so it is in decimal."""
     resets: _Natural | None = None
     """The `resets` of the result that the consumer has followed. None if it has been reading without a hold."""
     confirmed: _Natural = 0
     """The last offset that the broker confirmed."""
+    epoch: int | None = None
+    """The log's epoch in which the offset and the progress are known to be valid."""
     offset: _Natural | None = None
     """The offset to commit. None in a take, and in the release of a queue that was never read."""
     progress: QueueProgress = NO_PROGRESS
@@ -109,6 +149,8 @@ class HoldRequest(Body, frozen=True, kw_only=True):
     """Tells the consumer from an earlier process with the same client id."""
     changes: Annotated[list[HoldChange], Meta(max_length=CHANGES_MAX)]
     """Without any, the request announces that earlier processes with this client id have ended."""
+    borrows: bool = False
+    """Whether the consumer can take a queue that has lent messages."""
 
 
 class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
@@ -128,6 +170,8 @@ class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
     stamps: Stamps = ()
     safe: bool = False
     """Whether the change's `stamps` are no longer needed."""
+    lends: bool = False
+    """Whether a release may lend messages."""
 
 
 class HoldResponse(Body, frozen=True, kw_only=True):

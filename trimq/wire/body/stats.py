@@ -18,6 +18,7 @@ import msgspec
 
 from trimq.wire.body.base import I32, I64, UNSET, Body, Optional, decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
+from trimq.wire.body.holds import QueueProgress
 
 __all__ = [
     "BrokerStatsData",
@@ -115,6 +116,8 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     """The same for the oldest unfinished message."""
     idleMs: Optional[I64] = UNSET
     """The time since the group last advanced or gained a member. Sent with `waitedMs`, unless a clock has leapt."""
+    progress: Optional[QueueProgress] = UNSET
+    """A trimq extension, on request: what the group has finished and tried after `consumerOffset`."""
 
     @property
     def lag(self) -> int:

@@ -35,3 +35,5 @@ class SubscriptionRecord(Body, frozen=True, kw_only=True):
     """The pop retry topics that the subscription owns in the replica group that listed it."""
     readers: tuple[str, ...] = ()
     """For a pattern, the accounts that have used it."""
+    takesYoung: bool = False
+    """Whether it starts at the first message of a young queue."""

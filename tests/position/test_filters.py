@@ -1,0 +1,51 @@
+"""What one live member's filter accepts is not finished by another's."""
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster
+from tests.position.consumers import MODES, running
+from trimq import Sql, Start, Tag
+
+FILTERS = {
+    "tags": (Tag("paid"), Tag("paid || refunded")),
+    "everything": (Tag("paid"), Tag()),
+    "conditions": (Sql("kind = 'paid'"), Sql("kind <> 'viewed'")),
+}
+
+
+@pytest.mark.parametrize("filters", FILTERS)
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("widens", [True, False])
+def test_a_rolling_deployment_loses_nothing(widens, mode, filters):
+    narrow, wide = FILTERS[filters]
+    at_narrow, at_wide = [], []
+
+    def member(mq, wanted, got):
+        async def take(message):
+            got.append(message.text)
+
+        return running(mq, mode, take, filter=wanted, start=Start.FIRST)
+
+    async def send(mq):
+        for number in range(12):
+            for kind in "viewed", "refunded", "paid":
+                await mq.send("t", f"{kind} {number}", tag=kind, properties={"kind": kind}, order_key=str(number))
+        await trio.sleep(30)
+
+    @in_cluster(property_filter=True)
+    async def scenario(cluster, mq):
+        members = [(narrow, at_narrow), (wide, at_wide)]
+        old, new = members if widens else reversed(members)
+        async with cluster.connect() as other, member(mq, *new):
+            async with member(other, *old):
+                await trio.sleep(25)
+                await send(mq)
+            await trio.sleep(45)
+            assert (await mq.admin.lag("g")).messages == 0
+
+    scenario()
+    assert all(text.startswith("paid") for text in at_narrow)
+    counts = {kind: sum(text.startswith(kind) for text in at_narrow + at_wide) for kind in ("paid", "refunded")}
+    assert counts["paid"] == 12
+    assert counts["refunded"] == 12 or not widens

@@ -1,0 +1,152 @@
+"""A queue moves at once while its handlers run. Whatever happens next, their messages are not lost, or run twice."""
+
+from collections import Counter
+from contextlib import AsyncExitStack
+from datetime import timedelta
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster
+from tests.position.consumers import running
+from trimq import Message, Retry, Start, Suspend
+
+SLOW_S = 100
+KINDS = "done", "fails", "suspends"
+
+
+class Team:
+    """Members whose first run of a slow message takes `SLOW_S`, and ends as its text says."""
+
+    def __init__(self, cluster, mq, nursery):
+        self.cluster, self.mq, self._nursery = cluster, mq, nursery
+        self.runs, self.hosts, self._stops = Counter(), [], []
+
+    async def handle(self, message):
+        self.runs[message.text] += 1
+        if message.text.startswith(KINDS) and self.runs[message.text] == 1:
+            await trio.sleep(SLOW_S)
+            if message.text.startswith("fails"):
+                raise Retry(after=timedelta(seconds=1))
+            if message.text.startswith("suspends"):
+                raise Suspend(after=timedelta(seconds=1))
+
+    async def join(self, mode="push"):
+        host, client = self.cluster.sim.worker(len(self.hosts) + 1)
+        self.hosts.append(host)
+        self._stops.append((stop := trio.Event(), scope := trio.CancelScope()))
+
+        async def run(task_status):
+            with scope:
+                async with AsyncExitStack() as stack:
+                    mq = await stack.enter_async_context(client)
+                    await stack.enter_async_context(running(mq, mode, self.handle, start=Start.FIRST))
+                    task_status.started()
+                    await stop.wait()
+
+        await self._nursery.start(run)
+        await trio.sleep(2)
+
+    async def stop(self, number):
+        self._stops[number][0].set()
+        await trio.sleep(3)
+
+    async def kill(self, number):
+        self.cluster.sim.net.kill(self.hosts[number], dark=False)
+        self._stops[number][1].cancel()
+        await trio.sleep(5)
+
+    async def send(self, *texts):
+        async with self.mq.producer() as producer:
+            queues = await producer.queues("t")
+            for queue in queues:
+                for text in texts:
+                    await producer.send(Message.of("t", f"{text} {queue.id}"), queue=queue)
+        await trio.sleep(2)
+        return [f"{text} {queue.id}" for queue in queues for text in texts]
+
+
+async def nothing(team): ...
+
+
+async def the_lender_stops(team):
+    await team.stop(0)
+
+
+async def the_queue_returns(team):
+    await team.stop(1)
+
+
+async def the_holder_is_replaced(team):
+    await team.join()
+    await team.stop(1)
+    await team.stop(0)
+
+
+async def the_leader_changes(team):
+    leader = team.cluster.sim.leader("broker-a")
+    await leader.kill()
+    await leader.start()
+    await trio.sleep(5)
+
+
+async def the_lender_dies(team):
+    await team.kill(0)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [nothing, the_lender_stops, the_queue_returns, the_holder_is_replaced, the_leader_changes, the_lender_dies],
+)
+def test_only_the_running_messages_stay(event):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        async with trio.open_nursery() as nursery:
+            team = Team(cluster, mq, nursery)
+            await team.join()
+            slow = await team.send(*KINDS)
+            await team.join()
+            await event(team)
+            quick = await team.send("quick")
+            assert [team.runs[text] for text in quick] == [1] * len(quick)
+            if event is not the_lender_dies:
+                assert [team.runs[text] for text in slow] == [1] * len(slow)
+            await trio.sleep(SLOW_S + 15)
+            repeats = [event is the_lender_dies or not text.startswith("done") for text in slow]
+            assert [team.runs[text] for text in slow] == [1 + each for each in repeats]
+            assert (await mq.admin.lag("g")).messages == 0
+            nursery.cancel_scope.cancel()
+
+    scenario()
+
+
+@pytest.mark.parametrize("mode", ["pop", "ordered push"])
+def test_a_member_that_cannot_borrow_waits(mode):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        async with trio.open_nursery() as nursery:
+            team = Team(cluster, mq, nursery)
+            await team.join()
+            texts = await team.send("done")
+            await team.stop(0)
+            await team.join(mode)
+            texts += await team.send("quick")
+            await trio.sleep(SLOW_S)
+            assert team.runs == Counter(texts)
+            nursery.cancel_scope.cancel()
+
+    scenario()
+
+
+@in_cluster(groups=1)
+async def test_a_reset_ends_the_loans(cluster, mq):
+    async with trio.open_nursery() as nursery:
+        team = Team(cluster, mq, nursery)
+        await team.join()
+        texts = await team.send("done")
+        await team.stop(0)
+        await team.join()
+        await mq.admin.reset("g", "t", to=Start.FIRST)
+        await trio.sleep(5)
+        assert team.runs == Counter(texts * 2)
+        nursery.cancel_scope.cancel()

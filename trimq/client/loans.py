@@ -1,0 +1,90 @@
+"""The messages that still run at a push consumer after it has released their queue.
+
+The release lists them as *lent*, and the queue's next holder neither runs them nor commits past them. The lender
+reports each as finished, or gives it back. A loan that is not renewed ends, and the holder then runs its messages.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+import anyio
+
+from trimq.client.holds import RENEW_S, RETRY_S, Holds
+from trimq.client.offset_store import PARALLEL
+from trimq.client.queue_reader import QueueLease
+from trimq.client.queue_source import QueueSource
+from trimq.client.timing import map_concurrently
+from trimq.errors import TrimqError
+from trimq.wire.body.holds import LOAN_S, QueueProgress, union
+
+__all__ = ["Loan", "Loans"]
+
+
+@dataclass(slots=True, eq=False)
+class Loan:
+    lease: QueueLease
+    id: int
+    """The serial of the release."""
+    offsets: tuple[int, ...]
+
+
+class Loans:
+    """The loans of one member."""
+
+    def __init__(self, holds: Holds, sink: QueueSource) -> None:
+        self._holds = holds
+        self._sink = sink
+        self._open: dict[Loan, None] = {}
+
+    def add(self, loan: Loan) -> None:
+        self._open[loan] = None
+
+    async def run(self, loan: Loan) -> None:
+        """Report on a loan until its handlers have ended, or have had their time."""
+        with anyio.move_on_after(self._sink.patience_s):
+            while loan in self._open and (running := self._running(loan)):
+                await self._until_changed(loan, running)
+                if self._running(loan):
+                    await self._report_patiently(loan)
+        await self._sink.engine.until(lambda: not self._sink.is_storing(loan.lease))
+        loan.lease.reader.drop()
+        await self._report_patiently(loan)
+        self._open.pop(loan, None)
+
+    async def _until_changed(self, loan: Loan, running: tuple[int, ...]) -> None:
+        with anyio.move_on_after(RENEW_S):
+            await self._sink.engine.until(lambda: self._running(loan) != running)
+
+    async def flush(self) -> bool:
+        """Report on all loans once, and return whether that has succeeded."""
+        return all(await map_concurrently(self._report, list(self._open), most=PARALLEL))
+
+    async def give_back(self) -> None:
+        """End all loans, because the consumer is closing."""
+        for loan in self._open:
+            loan.lease.reader.drop()
+        await self.flush()
+
+    def _running(self, loan: Loan) -> tuple[int, ...]:
+        if loan.lease.process.dropped:
+            return ()
+        running = self._sink.running(loan.lease)
+        return tuple(offset for offset in loan.offsets if offset in running)
+
+    async def _report_patiently(self, loan: Loan) -> None:
+        with anyio.move_on_after(LOAN_S):
+            while not await self._report(loan):  # noqa: ASYNC110
+                await anyio.sleep(RETRY_S)
+
+    async def _report(self, loan: Loan) -> bool:
+        if loan not in self._open:
+            return True
+        finished = [(offset, offset + 1) for offset in loan.offsets if loan.lease.process.is_finished(offset)]
+        progress = QueueProgress(finished=union(finished), lent=self._running(loan))
+        with suppress(TrimqError):
+            if not await self._holds.settle(loan.lease, loan.id, progress):
+                self._open.pop(loan, None)  # it has ended, or the group was reset
+            return True
+        return False
