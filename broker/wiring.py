@@ -79,13 +79,12 @@ from broker.consuming.pop.stranded import StrandedRetries
 from broker.consuming.pop.waits import PopWaits
 from broker.consuming.prefetch_notices import PrefetchNotices
 from broker.consuming.pull import PullProcessor, Redirect
-from broker.consuming.recovered_ends import RecoveredEnds
 from broker.consuming.redrive import RedriveMarks
 from broker.consuming.relayed import RelayedDeliveries
-from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
 from broker.consuming.starts import Starts
 from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.surviving_ends import SurvivingEnds
 from broker.consuming.takeovers import Takeovers
 from broker.consuming.unfinished import Unfinished
 from broker.crashes import Crashes
@@ -117,8 +116,6 @@ from broker.logical.routes import LogicalRoutes
 from broker.logical.sends import LogicalSends
 from broker.logical.transit import TransitForwarder
 from broker.metadata.clients import ClientTable
-from broker.metadata.retry_topics import is_retry
-from broker.metadata.row_kinds import SURVIVED_TO
 from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.producing.pipeline import Pipeline
@@ -143,6 +140,7 @@ from broker.topics.queue import QueueContext
 from broker.topics.resolver import Queues
 from broker.topics.retention import DiskReserve, TopicRetention
 from trimq.grpc.calls import GrpcClients
+from trimq.message.names import is_retry
 from trimq.remoting.client import RemotingClient
 from trimq.remoting.tls import ServerTls
 from trimq.wire.body.quotas import Quota
@@ -237,9 +235,9 @@ class Wiring:
             context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
         )
         self.queues = Queues(context, owners)
-        self.recovered = self._add(RecoveredEnds(admission, store))
-        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access, self.recovered))
-        self.starts = Starts(admission, self.subscriptions, self.recovered)
+        self.ends = self._add(SurvivingEnds(admission, store))
+        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access, self.ends))
+        self.starts = Starts(self.subscriptions, self.ends)
 
     def _add(self, component: C) -> C:
         self._components.append(component)
@@ -259,9 +257,7 @@ class Wiring:
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
         cursors = add(Cursors(admission, queues, self.subscriptions.latest_mode))
-        rewind = add(
-            RecoveryRewind(admission, replicator, queues, self.subscriptions, self.starts, cursors, self.recovered)
-        )
+        lost_tail = add(LostTail(admission, replicator, queues, self.subscriptions, self.starts, cursors, self.ends))
         backlog = Backlog(
             state,
             store.queues,
@@ -281,7 +277,7 @@ class Wiring:
             Placements(config.broker_name, admission, replicator, peers, others, queues.owners, keys, counters)
         )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
-        consuming = self._consuming(peers, reach, statistics, cursors, rewind, backlog)
+        consuming = self._consuming(peers, reach, statistics, cursors, lost_tail, backlog)
         producing.schedules.make_way = consuming.jobs.changes.make_way
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
@@ -315,7 +311,7 @@ class Wiring:
                 others,
                 queues.owners,
                 moves,
-                rewind,
+                lost_tail,
             )
         )
 
@@ -456,7 +452,7 @@ class Wiring:
         return _Producing(
             pipeline=pipeline,
             resends=resends,
-            sends=add(SendProcessor(admission, counters, pipeline, recalls.cancel_by_send)),
+            sends=add(SendProcessor(admission, counters, self.clients, pipeline, recalls.cancel_by_send)),
             timers=timers,
             schedules=schedules,
             delay_levels=add(
@@ -490,7 +486,7 @@ class Wiring:
         reach: ClientReach,
         statistics: Statistics,
         cursors: Cursors,
-        rewind: RecoveryRewind,
+        lost_tail: LostTail,
         backlog: Backlog,
     ) -> _Consuming:
         config, state, store, admission = self.config, self.state, self.store, self.admission
@@ -505,9 +501,9 @@ class Wiring:
                 replicator,
                 clients,
                 Departures(forwarder, trio.current_time, INHERIT_S),
-                OtherFilters(clients, counters),
             )
         )
+        other_filters = add(OtherFilters(admission, clients, members, counters))
         notices = PrefetchNotices(state, clients, subscriptions)
         state.on_group_put.append(notices.group_put)
         state.on_topics.append(notices.topics_changed)
@@ -533,10 +529,8 @@ class Wiring:
         add(AssignmentProcessor(state, admission, access, subscriptions, members, self.registration))
         leases = add(Leases(admission, members))
 
-        survived = add(RecoveredEnds(admission, store, SURVIVED_TO))
-        epochs = Epochs(admission, replicator, store)
-        lost_tail = add(LostTail(admission, replicator, queues, rewind, survived))
-        commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions, rewind, lost_tail))
+        epochs = Epochs(admission, replicator, store, self.ends)
+        commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions, lost_tail))
         pending = add(PendingCollector(admission, replicator, forwarder, lost_tail.check))
         leaderless = add(Leaderless(state, admission, replicator, forwarder, members.consumer_ids))
         leaderless.unpack(store.log.marks.values.pending)
@@ -561,7 +555,7 @@ class Wiring:
                 pools.remote,
                 redirect,
                 epochs,
-                members,
+                other_filters,
                 takeovers,
             )
         )
@@ -583,6 +577,7 @@ class Wiring:
                 admission,
                 clients,
                 members,
+                other_filters,
                 counters,
                 queues,
                 subscriptions,

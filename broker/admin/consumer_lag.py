@@ -22,14 +22,13 @@ from broker.consuming.jobs.counting import JobCounts
 from broker.consuming.jobs.states import Reader
 from broker.hooks import Component, background_task
 from broker.log.requests import Refused
-from broker.metadata.retry_topics import is_retry
 from broker.metadata.state import GroupState
 from broker.replication.replicator import RaftReplicator
 from broker.store.errors import StoreError
 from broker.store.message_store import MessageStore
 from trimq.env import Clock
 from trimq.message.imports import REDRIVE_PREFIX
-from trimq.message.names import is_system_group, is_system_topic
+from trimq.message.names import is_retry, is_system_group, is_system_topic
 from trimq.prometheus import Family, gauge
 from trimq.wire.body.jobs import TaskRow
 

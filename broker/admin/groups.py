@@ -32,8 +32,9 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
 from broker.log.requests import no_such_queue
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import queue_of, tid_of
-from broker.metadata.retry_topics import is_retry, owners
+from broker.metadata.ops import LEVEL_8, queue_of, tid_of
+from broker.metadata.retry_topics import owners
+from broker.metadata.row_kinds import LAST_RESET
 from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
@@ -45,6 +46,7 @@ from broker.topics.queue import Queue
 from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
 from trimq.message.lite import BIND_TOPIC
+from trimq.message.names import is_retry
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE
@@ -303,7 +305,14 @@ class OffsetAdmin(Component):
             elif target < held:
                 targets[key] = target
         self._queues.check_unmoved(info)
-        await self._resets.apply(group, targets, request.reply.peer, timestamp=header.timestamp)
+        tables, place = self._admission.view.tables, (group.gid, info.tid)
+        if (last := tables.rows.get(LAST_RESET, place)) is not None and last[0] == header.reset_id:
+            targets = last[1]
+            await self._admission.settle()
+        else:
+            is_noted = tables.settings.feature_level >= LEVEL_8
+            note = [LAST_RESET.put(place, (header.reset_id, targets))] if header.reset_id and is_noted else []
+            await self._resets.apply(group, targets, request.reply.peer, timestamp=header.timestamp, also=note)
         table = {self._mq(info, queue_of(key)): offset for key, offset in targets.items()}
         return request.success(body=reset_body(table))
 

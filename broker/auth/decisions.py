@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from broker.accounts import ALL, CLUSTER, GET, GROUP, MANAGE, NAMESPACE, PUB, SEE, SUB, TOPIC, Account, Policy
 from broker.metadata import retry_topics
-from broker.metadata.retry_topics import RetryOwner, is_retry
+from broker.metadata.retry_topics import RetryOwner
 from broker.metadata.tables import Tables
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import (
@@ -20,6 +20,7 @@ from trimq.message.names import (
     MAX_GROUP_BYTES,
     QUARANTINE_GROUP,
     is_reserved,
+    is_retry,
     is_system_group,
     is_system_topic,
     owned_by,

@@ -25,7 +25,6 @@ from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.metadata.ops import RequestMode
-from broker.metadata.retry_topics import is_retry
 from broker.metadata.state import GroupState
 from broker.metadata.subscriptions import Subscription
 from broker.server.access import Access
@@ -34,7 +33,7 @@ from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.slices import Sliced
 from trimq.message.allocation import AllocationStrategy, Averagely, AveragelyByCircle
-from trimq.message.names import BadName, check_group, check_pattern
+from trimq.message.names import BadName, check_group, check_pattern, is_retry
 from trimq.message.permissions import PERM_READ
 from trimq.message.pop import ANY_QUEUE
 from trimq.message.tags import EXPRESSION_MAX

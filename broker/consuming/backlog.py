@@ -15,13 +15,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
 from broker.consuming.cursor import LeaseCount
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
-from broker.filter.selection import FilterCache, FilterError
+from broker.consuming.other_filters import filters_of
+from broker.consuming.redrive import closed_by
+from broker.filter.selection import FilterCache, accepts
 from broker.log.requests import Refused
 from broker.metadata import retry_topics
 from broker.metadata.row_kinds import REDRIVEN
@@ -34,6 +36,7 @@ from trimq.message.imports import redrive_group
 
 if TYPE_CHECKING:
     from broker.consuming.cursor import Cursors
+    from broker.consuming.delayed import DelayedMessages
     from broker.consuming.starts import Starts
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.metadata.groups import GroupInfo
@@ -98,14 +101,6 @@ class Unprocessed(NamedTuple):
         return ", ".join(sorted(self.groups)) or "any consumer group"
 
 
-class DelayedRetries(Protocol):
-    """The retries that are waiting out their delay before they enter a retry topic."""
-
-    async def refresh(self) -> bool: ...
-
-    def count(self, topic: str, origins: Collection[bytes] | None = None) -> int: ...
-
-
 class Backlog:
     """Computes backlogs from the applied state of one replica."""
 
@@ -116,31 +111,30 @@ class Backlog:
         queues: Queues,
         subscriptions: SubscriptionRegistry,
         starts: Starts,
-        delayed: DelayedRetries,
+        delayed: DelayedMessages,
         cursors: Cursors,
     ) -> None:
         self._state = state
         self._queues = queues
         self._subscriptions = subscriptions
         self._starts = starts
-        self._delayed = delayed
+        self.delayed = delayed
+        """The retries that wait out their delay before they enter a retry topic."""
         self._cursors = cursors
         self._filters = FilterCache()
         self._counts = FilterCounts(index)
 
     async def begin(self, *, remote: bool = False) -> ScanBudget:
         """Prepare for a request, and return the budget to pass to `of`. With `remote`, it may ask other brokers."""
-        await self._delayed.refresh()
+        await self.delayed.refresh()
         return ScanBudget(remote_s=REMOTE_S if remote else 0.0)
 
     async def topics(self, group: GroupInfo) -> list[Topic]:
-        """Return the topics in which a group can have a backlog: its subscribed topics and its retry topics."""
-        found = await self._subscriptions.topics(group)
+        """Return the topics in which a group can have a backlog: subscribed ones, those kept for it, and retries."""
+        found = [*await self._subscriptions.topics(group), *self._state.topics.kept_for(group.name)]
         retries = [retry_topics.pop_retries(self._state.tables, group.name, each.name) for each in found]
         own = self._state.topics.get(names.retry_topic(group.name).encode())
-        if own is not None and (
-            self._delayed.count(own.name) or any(q.count_from(0) for q in self._queues.served(own))
-        ):
+        if own is not None and (self.delayed.count(own.name) or any(q.count_from(0) for q in self._queues.served(own))):
             retries.append(own)
         return list({each.tid: each for each in (*found, *retries) if each is not None}.values())
 
@@ -162,7 +156,7 @@ class Backlog:
             row = await self._of_queue(group, queue, wanted, first, (0, queue.bounds()[1]), budget)
             found.append(row._replace(deleted=first - start))
         if found and topic.name == names.retry_topic(group.name):
-            found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
+            found[0] = found[0]._replace(pending=found[0].pending + self.delayed.count(topic.name, origins))
         return found
 
     async def dead_letters(
@@ -223,14 +217,13 @@ class Backlog:
         topics = self._state.topics
         if topic.name == names.retry_topic(group.name) and topics.deleted:
             return RecordFilter(f"deleted before {topics.last_deleted}", None, self._has_topic)
-        expression, kind = subscription.expression, subscription.expression_type
-        try:
-            wanted = self._filters.known(expression, kind) or self._filters.compile(expression, kind)
-        except FilterError:
+        wanted = filters_of(self._state.tables, group.gid, topic.name, subscription, self._filters)
+        if not wanted or any(each.codes is None and each.test is None for each in wanted):
             return None
-        if (test := wanted.test) is not None:
-            return RecordFilter(f"{kind} {expression}", wanted.codes, lambda head: test(head.properties))
-        return None if wanted.codes is None else RecordFilter(f"{kind} {expression}", wanted.codes, None)
+        name = " or ".join(f"{type(each).__name__} {each.expression}" for each in wanted)
+        if all(each.test is None for each in wanted):
+            return RecordFilter(name, frozenset(code for each in wanted for code in each.codes or ()), None)
+        return RecordFilter(name, None, lambda head: any(accepts(each, head.properties) for each in wanted))
 
     def _origin_filter(self, origins: Collection[bytes]) -> RecordFilter:
         def test(retry: RecordHead) -> bool:
@@ -256,8 +249,8 @@ class Backlog:
         cursor = self._cursors.applied(group.gid, queue.key)
         delivered, leased = max(offset, cursor.next), cursor.count_backlog(first, end)
         copies, ready = cursor.backlog(first, end) if wanted is not None and queue.topic.holds_copies else ([], [])
-        if wanted is None and (marks := self._redriven(group, queue)):
-            unread = _unmarked(marks, delivered, end)
+        if wanted is None and (closed := closed_by(self._state.tables, group.gid, queue.key)).marked:
+            unread = FilterCount(closed.count_open(delivered, end), closed.first_open(delivered, end))
         else:
             finished = [(max(low, delivered), high) for low, high in cursor.pushed.finished if high > delivered]
             counts = [await self._count(group, queue, wanted, gap, budget) for gap in gaps(delivered, end, finished)]
@@ -281,9 +274,6 @@ class Backlog:
             return FilterCount(_between(queue, *span), span[0])
         return await self._counts.count(group.name, queue, wanted, *span, budget)
 
-    def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
-        return list(self._state.rows.get(REDRIVEN, (group.gid, queue.key)) or ())
-
 
 async def _first_offset(queue: Queue, budget: ScanBudget) -> int:
     """Return a moved queue's first offset according to its former owners, or 0 if they do not respond in time."""
@@ -301,12 +291,6 @@ def _holds_dead_letters(topic: Topic) -> bool:
 
 def _owner_of(dead_letters: Topic) -> str:
     return dead_letters.name.removeprefix(names.DLQ_PREFIX)
-
-
-def _unmarked(marks: Iterable[int], first: int, end: int) -> FilterCount:
-    marked = {each for each in marks if first <= each < end}
-    oldest = next((each for each in range(first, end) if each not in marked), end)
-    return FilterCount(max(0, end - first) - len(marked), oldest)
 
 
 def _between(queue: Queue, first: int, end: int) -> int:

@@ -38,7 +38,6 @@ from itertools import takewhile
 import trio
 
 from broker.config import BrokerConfig
-from broker.consuming.other_filters import OtherFilters
 from broker.consuming.silence import STEP_S, Client, Silence
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
 from broker.log.admission import Admission
@@ -220,9 +219,8 @@ class GroupMembers(Component):
         replicator: RaftReplicator,
         clients: ClientTable,
         departures: Departures,
-        filters: OtherFilters,
     ) -> None:
-        self.filters = filters
+        self.other_warnings: Callable[[str], list[str]] = lambda _group: []
         self._config = config
         self._state = state
         self._admission = admission
@@ -247,6 +245,7 @@ class GroupMembers(Component):
         self._conflicts: dict[str, dict[str, tuple[str, ...]]] = {}
         self.in_conflict = self._conflicts.keys()
         """Includes every group whose members subscribe differently."""
+        self._new_conflict = trio.Event()
         self._outdated: set[str] = set()
         """The groups whose conflicts may have ended with a member's departure."""
         self._doubled: frozenset[str] = frozenset()
@@ -312,6 +311,11 @@ class GroupMembers(Component):
         reconnecting.update(dict.fromkeys(client_ids, now + RECONNECT_S))
         self.changed(groups, gone=client_ids)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether this replica has inherited the members that are not connected to it, as a leader does."""
+        return self._silence is not None
+
     def is_alive(self, group: str, client_id: str) -> bool:
         """Return whether a client is a member, or has lost its connection too recently to be taken for dead."""
         if client_id in self._reconnecting and trio.current_time() < self._reconnecting[client_id]:
@@ -375,9 +379,10 @@ class GroupMembers(Component):
         if conflicts and self._conflicts.get(group) != conflicts:
             log.warning(
                 "members of a consumer group have different subscriptions, so messages that only some subscribe "
-                "to are skipped in the queues of the others: give every member the same subscriptions",
+                "to wait or are skipped in the queues of the others: give every member the same subscriptions",
                 extra={"group": group, "subscriptions": conflicts},
             )
+            self._new_conflict.set()
         if conflicts:
             self._conflicts[group] = conflicts
         else:
@@ -388,6 +393,11 @@ class GroupMembers(Component):
         """Consumer group → topic → the conflicting subscriptions of its members."""
         self._update_conflicts()
         return self._conflicts
+
+    async def next_conflict(self) -> None:
+        """Wait until members have begun to subscribe differently since the last call."""
+        await self._new_conflict.wait()
+        self._new_conflict = trio.Event()
 
     def _update_conflicts(self) -> None:
         while self._outdated:
@@ -421,7 +431,7 @@ class GroupMembers(Component):
         ids = {each for each in self._doubled if len(found.with_id(each)) > 1} if found is not None else set()
         return (
             declared
-            + self.filters.warnings(group)
+            + self.other_warnings(group)
             + [
                 f"client id {each} is used by several clients, so they read the same queues and other queues have no "
                 "consumer"

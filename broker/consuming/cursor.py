@@ -31,9 +31,10 @@ from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import LEVEL_7, LEVEL_8, LeasePut, OffsetsPut, Op, PopDone, queue_of, tid_of
 from broker.metadata.pop import CopiedDeliveries, Place
-from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
+from broker.metadata.retry_topics import named_owner, pop_retries
 from broker.metadata.skips import NO_SKIPS, SKIPS, Cause, Skip, Skips, gaps, runs
 from broker.topics.chained import ChainedQueue
+from trimq.message.names import is_retry
 from trimq.wire.body.holds import COPIED_PAIRS_MAX, NO_PROGRESS, PAIRS_MAX, Delay, QueueProgress, includes, union
 
 if TYPE_CHECKING:
@@ -482,6 +483,16 @@ class Cursor:
         """The messages that still run at push consumers which have released the queue."""
         hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
         return hold.lent(self._all.steady_time()) if hold is not None and hold.loans else ()
+
+    @property
+    def pushed_to(self) -> dict[int, str]:
+        """By offset, the client ids of the push consumers that were last known to run a message. They may be dead."""
+        hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
+        if hold is None:
+            return {}
+        own = (*hold.started, self.pushed.running) if hold.client and not hold.is_abandoned else ()
+        lent = {at: loan.client for loan in hold.loans for at in loan.running_at(self._all.steady_time())}
+        return {at: hold.client for at in own if at is not None} | lent
 
     def failures(self, offsets: Sequence[int]) -> dict[int, int]:
         """Return the attempts that have failed in place, under pop or push, for those messages that have any."""

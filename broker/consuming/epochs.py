@@ -13,9 +13,10 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final, TypeGuard
 
+from broker.consuming.surviving_ends import SurvivingEnds
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_7, Op
-from broker.metadata.row_kinds import EPOCHS
+from broker.metadata.row_kinds import DOUBTED_FOR, EPOCHS
 from broker.metadata.tables import Tables
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
@@ -39,21 +40,27 @@ def is_known(epoch: int | None) -> TypeGuard[int]:
 
 
 class Epochs:
-    def __init__(self, admission: Admission, replicator: RaftReplicator, store: MessageStore) -> None:
+    def __init__(
+        self, admission: Admission, replicator: RaftReplicator, store: MessageStore, ends: SurvivingEnds
+    ) -> None:
         self._admission = admission
         self._replicator = replicator
         self._store = store
+        self._ends = ends
         admission.leader_term.first_ops.append(self._first_ops)
         replicator.check_expired_entries(self._was_lost)
 
     def _first_ops(self) -> list[Op]:
-        tables, term = self._admission.view.tables, max(self._replicator.lost_tail, self._replicator.accepted_loss)
-        known = tables.rows.single(EPOCHS) or ()
-        if term <= _latest(tables) or tables.settings.feature_level < LEVEL_7:
-            return []
+        """Note a loss with which this term begins. Below level 7, only an accepted one counts, and has no epoch."""
+        tables, accepted = self._admission.view.tables, self._replicator.accepted_loss
+        term = max(self._replicator.lost_tail, accepted)
+        is_new_epoch = term > _latest(tables) and tables.settings.feature_level >= LEVEL_7
+        if not is_new_epoch and accepted <= (tables.rows.single(DOUBTED_FOR) or 0):
+            return self._ends.begin_term(None)
         starts = {each.term: each.first_position for each in self._store.log.terms.starts()}
         fork = starts.get(self._replicator.role.term, self._store.log.last.end)
-        return [EPOCHS.put((*known, (term, fork, self._admission.log_time()))[-EPOCHS_KEPT:])]
+        epochs = (*(tables.rows.single(EPOCHS) or ()), (term, fork, self._admission.log_time()))
+        return self._ends.begin_term(fork) + ([EPOCHS.put(epochs[-EPOCHS_KEPT:])] if is_new_epoch else [])
 
     def _was_lost(self, term: int, end: int) -> bool:
         """Return whether a later epoch began before the end of an entry of that term."""

@@ -25,12 +25,12 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
-from broker.metadata.retry_topics import is_retry
 from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from broker.topics.copies import dead_letter, note_first_pop, origin_topic, read_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, transition
 from trimq.message import names, properties
+from trimq.message.names import is_retry
 from trimq.message.record import Record, unpack_records
 from trimq.message.retry import DELAY_MAX_S, Failure
 

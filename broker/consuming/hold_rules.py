@@ -108,6 +108,7 @@ def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFact
         serial=change.serial,
         offset=facts.committed or 0,
         progress=progress,
+        started=(),
     )
     progress = replace(progress, lent=hold.lent(facts.now_ms))
     result = HoldResult(
@@ -149,6 +150,7 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         loan = Loan(client=request.clientId, token=request.token, serial=change.serial, until_ms=facts.now_ms + LOAN_MS)
         loans += (replace(loan, running=change.progress.lent),)
     hold = replace(hold, reset_pending=False, offset=offset, progress=progress, stamps=facts.stamps, loans=loans)
+    hold = replace(hold, started=change.started if change.action == "keep" else ())
     if change.action == "keep" and loans:
         finished = union([(at, at + 1) for loan in loans for at in loan.finished])
         news = QueueProgress(finished=finished, lent=hold.lent(facts.now_ms))

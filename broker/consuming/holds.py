@@ -139,7 +139,7 @@ class QueueHolds(Component):
         if self._leaderless.alone:
             raise _unsupported("the master is down")
         await self._pending.complete()
-        valid = await self._valid_by_epoch(body) if self._commits.lost_tail.is_checking else set()
+        valid = await self._valid_by_epoch(body) if self._commits.lost_tail.recent else set()
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
         try:
@@ -187,15 +187,15 @@ class QueueHolds(Component):
             place = body.consumerGroup, change.mq.topic, change.mq.queueId
             if change.action == "take":
                 self._commits.lost_tail.allow(place, peer)
-            if change.mq not in valid and change.action != "settle":  # that counts only for what this log has lent
-                self._commits.lost_tail.check(place, reached_by(change), peer)
             if change.offset is not None:
                 try:
-                    self._commits.rewind_unknown(place, change.offset, peer)
                     self._commits.subscribe(body.consumerGroup, change.mq.topic, request.reply)
+                    self._commits.lost_tail.restore_position(place, change.offset)
                 except OverQuota:  # the group's other topics go on
                     results.append(HoldResult(mq=change.mq, status="retry"))
                     continue
+            if change.mq not in valid and change.action != "settle":  # that counts only for what this log has lent
+                self._commits.lost_tail.check(place, reached_by(change), peer)
             facts = self._facts(body, change, (gid, key), peer)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)

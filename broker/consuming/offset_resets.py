@@ -12,7 +12,7 @@ RocketMQ before 5.2.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
@@ -68,10 +68,12 @@ class OffsetResets:
         *,
         timestamp: int = -1,
         like: GroupInfo | None = None,
+        also: Sequence[Op] = (),
     ) -> None:
         """Set each queue's offset, by queue key, and wait until that is applied.
 
-        The group also gets what the group `like` has finished after them. Raises the errors of `Admission.apply`.
+        The group also gets what the group `like` has finished after them. `also` goes into the same entry.
+        Raises the errors of `Admission.apply`.
         """
         if not targets:
             return
@@ -81,7 +83,7 @@ class OffsetResets:
                 self._subscriptions.ensure(group.name, known.name, Usage(), "client")
         skips = [op for key, target in targets.items() for op in self._cursors.at(group.gid, key).reset_ops(target)]
         copies = [] if like is None else self._copy_ops(like, group, targets)
-        await self._admission.apply([Reset(group.gid, rows, who), *skips, *copies])
+        await self._admission.apply([Reset(group.gid, rows, who), *skips, *copies, *also])
         self._wake(targets)
         by_topic: dict[str, dict[MQ, int]] = {}
         for tid, queue, offset in rows:

@@ -46,7 +46,6 @@ from trimq.wire.requests import decode_update_offset
 
 if TYPE_CHECKING:
     from broker.consuming.lost_tail import LostTail
-    from broker.consuming.rewinding import RecoveryRewind
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable
@@ -96,7 +95,6 @@ class OffsetCommits(Component):
         counters: Counters,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
-        rewind: RecoveryRewind,
         lost_tail: LostTail,
     ) -> None:
         self._store = store
@@ -105,7 +103,6 @@ class OffsetCommits(Component):
         self._counters = counters
         self._queues = queues
         self._subscriptions = subscriptions
-        self._rewind = rewind
         self.lost_tail = lost_tail
         self._newest: dict[tuple[str, str, int], _Puller] = {}
 
@@ -133,12 +130,12 @@ class OffsetCommits(Component):
             may_reset = (is_tool and not newest_puller) or self._replaces_reset(header, queue)
             if may_reset and self._set(request, reply, queue):
                 return None
+        if not is_tool and not header.set_back:
+            self.lost_tail.restore_position(key, header.commit_offset)
         if not is_tool and not header.tool:
             self.lost_tail.check(key, header.commit_offset, header.origin or reply.peer)
         if header.set_back and queue is not None:
             self._forget_progress(header.consumer_group, queue.key)
-        elif not is_tool:
-            self.rewind_unknown(key, header.commit_offset, header.origin or reply.peer)
         self._admission.commit_offset(
             header.consumer_group,
             header.topic,
@@ -184,12 +181,6 @@ class OffsetCommits(Component):
         """Record that a queue's holder has stored its final offset."""
         if (newest := self._newest.get(place)) is not None:
             newest.may_lower = False
-
-    def rewind_unknown(self, place: tuple[str, str, int], offset: int, peer: str) -> None:
-        """Call `RecoveryRewind.rewind_unknown` for a connection's commit."""
-        newest = self._newest.get(place)
-        first = newest.first if newest is not None and newest.peer == peer else None
-        self._rewind.rewind_unknown(place, offset, pulled_from=first)
 
     def _forget_progress(self, name: str, key: int) -> None:
         """Forget what push consumers have finished above the offset, because a client is seeking."""
@@ -283,8 +274,8 @@ class OffsetCommits(Component):
             self._observe(header, reply)
         key = (header.consumer_group, header.topic, header.queue_id)
         newest, peer = self._newest.get(key), header.origin or reply.peer
-        if self.lost_tail.is_checking and not is_known(header.log_epoch):
-            self.lost_tail.check(key, header.queue_offset, peer)
+        if self.lost_tail.recent:
+            self._check_tail(header, key, peer)
         if newest is None or newest.peer != peer:
             if len(self._newest) >= PULLERS_MAX and newest is None:
                 del self._newest[next(iter(self._newest))]
@@ -297,6 +288,14 @@ class OffsetCommits(Component):
             self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if _has_commit(header):
             self._commit(header, reply, header.commit_offset, first_poll=False)
+
+    def _check_tail(self, header: PullHeader, place: tuple[str, str, int], peer: str) -> None:
+        if _has_commit(header):
+            self.lost_tail.restore_position(place, header.commit_offset)
+        elif self._is_member(header):
+            self.lost_tail.restore_position(place, header.queue_offset, is_finished=False)
+        if not is_known(header.log_epoch):
+            self.lost_tail.check(place, header.queue_offset, peer)
 
     @background_task
     async def forget_pullers(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -338,10 +337,6 @@ class OffsetCommits(Component):
     def _commit(self, header: PullHeader, reply: ReplyTo, offset: int, *, first_poll: bool) -> None:
         place = header.consumer_group, header.topic, header.queue_id
         try:
-            if _has_commit(header):
-                self.rewind_unknown(place, header.commit_offset, header.origin or reply.peer)
-            else:
-                self._rewind.rewind_unknown(place, offset, pulled_from=offset, is_commit=False)
             self._admission.commit_offset(*place, offset, newest_puller=not first_poll, first_poll=first_poll)
         except (Refused, NotLeading, Overloaded):
             # This commit was not acknowledged, and the client's next one supersedes it.

@@ -25,10 +25,10 @@ from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
-from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.epochs import Epochs, is_known
 from broker.consuming.long_poll import HeldPull, HoldTable
 from broker.consuming.offsets import OffsetCommits
+from broker.consuming.other_filters import OtherFilters
 from broker.consuming.takeovers import Takeovers
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
 from broker.hooks import Component, background_task
@@ -155,11 +155,11 @@ class PullProcessor(Component):
         remote: WorkerPool,
         redirect: Redirect,
         epochs: Epochs,
-        members: GroupMembers,
+        other_filters: OtherFilters,
         takeovers: Takeovers,
     ) -> None:
         self._takeovers = takeovers
-        self._members = members
+        self._other_filters = other_filters
         self._config = config
         self._state = state
         self._store = store
@@ -422,7 +422,7 @@ class PullProcessor(Component):
         if getattr(pull.reply, "queued", 0) > BACKPRESSURE_BYTES:
             self._wait_in_line(pull, may_hold)
             return
-        if self._commits.lost_tail.is_checking and not is_known(pull.epoch) and not self._check_tail(pull):
+        if self._commits.lost_tail.recent and not is_known(pull.epoch) and not self._check_tail(pull):
             return
         if self._admission.fenced and (target := self._admission.moved_to(pull.group, pull.key)) is not None:
             self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark=OFFSET_RESET)
@@ -438,13 +438,11 @@ class PullProcessor(Component):
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
             return
-        wanted = pull.filter
-        if pull.group in self._members.in_conflict or pull.contest is not None:
-            pull.contest = self._members.filters.contest(pull.group, pull.topic, pull.reply, wanted)
-            if pull.contest is not None and pull.is_stopped:
-                self._wait_for_other_member(pull, may_hold)
-                return
-            wanted = wanted if pull.contest is None else pull.contest.union
+        pull.contest = self._other_filters.contest(pull.group, pull.topic, pull.reply, pull.filter)
+        if pull.contest is not None and pull.is_stopped:
+            self._wait_for_other_member(pull, may_hold)
+            return
+        wanted = pull.filter if pull.contest is None else pull.contest.union
         try:
             found = pull.queue.read(pull, wanted, pull.scanned, pull.max_count, pull.max_bytes)
         except Refused as refusal:
@@ -684,7 +682,7 @@ class PullProcessor(Component):
     def _respond(
         self, pull: HeldPull, code: int, next_offset: int, *, parts: Sequence[bytes | memoryview] = (), remark: str = ""
     ) -> None:
-        if self._commits.lost_tail.is_checking and next_offset != pull.offset:  # an echoed offset may be unchecked
+        if self._commits.lost_tail.recent and next_offset != pull.offset:  # an echoed offset may be unchecked
             self._commits.lost_tail.allow(pull.place, pull.peer, next_offset)
         low, end = pull.queue.bounds()
         epoch = pull.epoch

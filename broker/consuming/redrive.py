@@ -20,13 +20,14 @@ from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
-from trimq.message.imports import REDRIVE_MARKS_MAX, REDRIVE_MARKS_SPARE
+from trimq.message.imports import REDRIVE_MARKS_MAX, REDRIVE_MARKS_SPARE, redrive_group
 from trimq.message.names import DLQ_PREFIX
+from trimq.message.redrives import ClosedLetters
 from trimq.wire.body.base import I64, decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import QueryOffsetHeader
 
-__all__ = ["MARKS_MAX", "RedriveMarks", "marking"]
+__all__ = ["MARKS_MAX", "RedriveMarks", "closed_by", "closed_letters", "marking"]
 
 MARKS_MAX: Final = REDRIVE_MARKS_MAX + REDRIVE_MARKS_SPARE
 """The maximum number of marks in one queue."""
@@ -62,6 +63,17 @@ class RedriveMarks(Component):
         return request.success(body=encode_body(marks))
 
 
+def closed_letters(tables: Tables, group: str, key: int) -> ClosedLetters:
+    """Return which of a consumer group's dead letters in a queue are redriven or cancelled."""
+    gid = tables.groups.offsets_id(redrive_group(group))
+    return ClosedLetters() if gid is None else closed_by(tables, gid, key)
+
+
+def closed_by(tables: Tables, gid: int, key: int) -> ClosedLetters:
+    """The same, by the id of the redrive group."""
+    return ClosedLetters(tables.offsets.get(gid, key) or 0, frozenset(tables.rows.get(REDRIVEN, (gid, key)) or ()))
+
+
 def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tuple[list[Op], list[int]]:
     """Return the ops that add marks, and all marks. The offset moves over those that follow it. Raises `Refused`."""
     first, end = queue.bounds()
@@ -69,9 +81,8 @@ def marking(tables: Tables, gid: int, queue: Queue, added: Sequence[int]) -> tup
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"offset is out of range: {queue.topic.name} has only offsets below {end}"
         )
-    floor = max(first, tables.offsets.get(gid, queue.key) or 0)
-    known = tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
-    marks = sorted(offset for offset in {*known, *added} if offset >= floor)
+    closed = closed_by(tables, gid, queue.key)
+    floor, marks = max(first, closed.done), ClosedLetters(closed.done, closed.marked.union(added)).marks_from(first)
     passed = next((count for count, offset in enumerate(marks) if offset != floor + count), len(marks))
     passed = passed if passed >= FOLDED_MIN else 0
     if len(marks) - passed > MARKS_MAX:

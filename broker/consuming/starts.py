@@ -9,9 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from broker.consuming.recovered_ends import RecoveredEnds
     from broker.consuming.subscriptions import SubscriptionRegistry
-    from broker.log.admission import Admission
+    from broker.consuming.surviving_ends import SurvivingEnds
     from broker.topics.queue import Queue
 
 __all__ = ["StartUnknown", "Starts"]
@@ -30,10 +29,9 @@ class StartUnknown(Exception):
 
 
 class Starts:
-    def __init__(self, admission: Admission, subscriptions: SubscriptionRegistry, recovered: RecoveredEnds) -> None:
-        self._admission = admission
+    def __init__(self, subscriptions: SubscriptionRegistry, ends: SurvivingEnds) -> None:
         self._subscriptions = subscriptions
-        self._recovered = recovered
+        self._ends = ends
         self._searches: dict[tuple[int, int], int] = {}
         """The offsets that were found, by queue key and time."""
 
@@ -75,13 +73,9 @@ class Starts:
 
     def after_loss(self, group: str, queue: Queue) -> int | None:
         """Return the latest start of a consumer that chooses, while a recovery may have lost its subscription."""
-        if self._is_after_loss and self._subscriptions.is_tracked(group, queue.topic.name):
-            return self._recovered.of(queue)
+        if self._ends.losses and self._subscriptions.is_tracked(group, queue.topic.name):
+            return self._ends.latest_start(queue)
         return None
-
-    @property
-    def _is_after_loss(self) -> bool:
-        return self._admission.admitting and self._recovered.apply
 
     def _at_pattern(self, queue: Queue, since_ms: int) -> int:
         if not since_ms or not queue.count_from(0):
@@ -89,8 +83,8 @@ class Starts:
         start = self._searches.get((queue.key, since_ms))
         if start is None:
             raise StartUnknown(queue, since_ms)
-        if self._is_after_loss:  # the pattern's first time may have been lost
-            return min(start, self._recovered.of(queue))
+        if self._ends.losses:  # the pattern's first time may have been lost
+            return min(start, self._ends.latest_start(queue))
         return start
 
     async def _search(self, queue: Queue, since_ms: int) -> None:

@@ -33,7 +33,7 @@ from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
-    from broker.consuming.recovered_ends import RecoveredEnds
+    from broker.consuming.surviving_ends import SurvivingEnds
     from broker.log.admission import Admission
     from broker.metadata.state import GroupState
     from broker.metadata.tables import Tables
@@ -71,14 +71,14 @@ class SubscriptionRegistry(Component):
     """The subscriptions of one replica group. Methods that write raise the same errors as `Admission.put_ops`."""
 
     def __init__(
-        self, config: BrokerConfig, admission: Admission, queues: Queues, access: Access, recovered: RecoveredEnds
+        self, config: BrokerConfig, admission: Admission, queues: Queues, access: Access, ends: SurvivingEnds
     ) -> None:
         self._access = access
         self._config = config
         self._admission = admission
         self._state = admission.state
         self._queues = queues
-        self._recovered = recovered
+        self._ends = ends
         self.patterns = PatternMatches(self._state, self._is_readable)
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
@@ -298,10 +298,7 @@ class SubscriptionRegistry(Component):
         if start == "last" and self.by_pattern(info, name) is not None:
             start = "client"  # start at the time of the pattern subscription
         queues = () if start == "first" else self._queues.served(topic)
-        if self._recovered.apply:
-            ends = {queue: self._recovered.of(queue) for queue in queues}
-        else:
-            ends = {queue: queue.bounds()[1] for queue in queues}
+        ends = {queue: self._ends.latest_start(queue) for queue in queues}
         takes_young = usage.takes_young and start == "last"
         created = _starting_at(ends, Subscription(self._admission.log_time(), start, takes_young=takes_young))
         created = usage.applied_to(created)

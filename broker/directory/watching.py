@@ -14,9 +14,10 @@ from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.directory import BINDING, Name
 from broker.metadata.ops import GroupPut
 from broker.metadata.progress import Key
-from broker.metadata.retry_topics import is_retry, named_owner
+from broker.metadata.retry_topics import named_owner
 from broker.metadata.state import Deleted, GroupState
 from broker.metadata.subscriptions import SUBSCRIPTIONS
+from trimq.message.names import is_retry
 from trimq.wire.body.catalog import CONSUMER_GROUP, SUBSCRIPTION, TOPIC
 
 __all__ = ["Watcher"]

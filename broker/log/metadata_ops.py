@@ -30,13 +30,13 @@ from broker.metadata.ops import (
     TopicDel,
     TopicPut,
 )
-from broker.metadata.retry_topics import is_retry, named_owner
+from broker.metadata.retry_topics import named_owner
 from broker.metadata.row_kinds import DELETED_TASKS, DELETED_TOPICS
 from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Origin, Topics, op_for, topic_of
-from trimq.message.names import QUARANTINE_GROUP, is_derived, retry_topic
+from trimq.message.names import QUARANTINE_GROUP, is_derived, is_retry, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.body.quotas import LEVEL_8_QUOTAS
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP

@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from broker.cluster.other_groups import OtherGroups
-from broker.consuming.rewinding import RecoveryRewind
+from broker.consuming.lost_tail import LostTail
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.moves import HandOver, Moves
@@ -120,7 +120,7 @@ class OwnershipCheck(Component):
         others: OtherGroups,
         owners: Owners,
         moves: Moves,
-        rewind: RecoveryRewind,
+        lost_tail: LostTail,
     ) -> None:
         self._name = name
         self._copied = copied_groups
@@ -131,7 +131,7 @@ class OwnershipCheck(Component):
         self._others = others
         self._owners = owners
         self._moves = moves
-        self._rewind = rewind
+        self._lost_tail = lost_tail
         admission.leader_term.first_ops.append(self._doubt)
 
     def _doubt(self) -> Iterator[Op]:
@@ -145,7 +145,6 @@ class OwnershipCheck(Component):
                     yield info.changed(replace(mapping, leaving=mapping.leaving | ending_here), physical)
             if tables.settings.get("maintenanceNode"):  # a new machine may get that name
                 yield ConfigPut("maintenanceNode", "", "recovered")
-            yield from self._rewind.ends.first_ops()
             yield DOUBTED_FOR.put(loss)
 
     def _within_copies(self, info: LogicalTopic) -> tuple[QueueMapping, int]:
@@ -279,7 +278,7 @@ class OwnershipCheck(Component):
         }
         if resuming := sorted((await self._owners.topic(topic)).mapping.doubted - waiting.keys()):
             info = await self._owners.topic(topic)
-            await self._rewind.rewind_queues(info, resuming)
+            await self._lost_tail.send_back_in(info, resuming)
             info = await self._owners.topic(topic)
             mapping = replace(info.mapping, leaving=info.mapping.leaving.difference(resuming))
             await self._admission.apply([info.changed(mapping)])

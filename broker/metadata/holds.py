@@ -55,9 +55,13 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
     progress: QueueProgress = NO_PROGRESS
     stamps: Stamps = ()
     loans: tuple[Loan, ...] = ()
+    started: tuple[int, ...] = ()
+    """The messages that were in the holder's handlers at its last change."""
 
     def after_reset(self) -> Hold:
-        return replace(self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS, loans=())
+        return replace(
+            self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS, loans=(), started=()
+        )
 
     def progress_at(self, committed: int | None) -> QueueProgress:
         """Return the progress, unless a client without holds has moved the offset back since."""

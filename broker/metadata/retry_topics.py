@@ -1,4 +1,4 @@
-"""Retry topics and their owners. This is the one place in the broker that builds or parses their names.
+"""The owners of retry topics. `trimq.message.names` builds and parses their names.
 
 | name | holds | owner |
 |---|---|---|
@@ -19,8 +19,14 @@ from broker.metadata.ops import TopicDel, key_of
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
 from trimq.message import properties
-from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, retry_topic
-from trimq.message.pop import pop_retry_topic as legacy_name
+from trimq.message.names import (
+    MAX_GROUP_BYTES,
+    is_retry,
+    legacy_retry_topic,
+    popped_topic,
+    retry_topic,
+    split_retry,
+)
 from trimq.message.record import Record
 
 __all__ = [
@@ -31,7 +37,6 @@ __all__ = [
     "deletions_with_topic",
     "has_rival",
     "is_legacy_retry",
-    "is_retry",
     "legacy_owners",
     "legacy_subscribers",
     "named_owner",
@@ -57,16 +62,11 @@ class RetryOwner(NamedTuple):
         return f"consumer group {self.group}{f' with topic {self.topic}' if self.topic else ''}"
 
 
-def is_retry(name: str) -> bool:
-    return name.startswith(RETRY_PREFIX)
-
-
 def named_owner(name: str, requester: str = "") -> RetryOwner:
     """Parse the owner from a retry topic's name. A legacy name is recognised only for the group `requester`."""
-    if requester and "+" not in name and name.startswith(prefix := legacy_name("", requester)):
+    if requester and not popped_topic(name) and name.startswith(prefix := legacy_retry_topic(requester, "")):
         return RetryOwner(requester, name.removeprefix(prefix))
-    group, _, topic = name.removeprefix(RETRY_PREFIX).partition("+")
-    return RetryOwner(group, topic)
+    return RetryOwner(*split_retry(name))
 
 
 def subscribed_topic(name: str, group: str = "") -> str:
@@ -85,7 +85,7 @@ def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, is_le
     `is_leased` returns whether the queue with a given key has the message's lease.
     """
     origin = subscribed_topic(named, group)
-    if origin == named or "+" in named:
+    if origin == named or popped_topic(named):
         return named
     legacy = tables.topics.get(named.encode())
     if legacy is not None and (is_leased(key_of(legacy.tid, queue)) or pop_retries(tables, group, origin) is None):
@@ -96,8 +96,8 @@ def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, is_le
 def possible_owners(tables: Tables, name: str) -> Iterator[RetryOwner]:
     """Yield each way to parse a retry topic's name whose group exists, or was deleted with its offsets kept."""
     readings = [named_owner(name)]
-    if "+" not in name:
-        rest = name.removeprefix(RETRY_PREFIX)
+    if not popped_topic(name):
+        rest = readings[0].group
         ends = (at for at, letter in enumerate(rest[: MAX_GROUP_BYTES + 1]) if letter == "_")
         readings += [RetryOwner(rest[:end], rest[end + 1 :]) for end in ends if rest[end + 1 :]]
     return (each for each in readings if tables.groups.offsets_id(each.group) is not None)
@@ -105,7 +105,7 @@ def possible_owners(tables: Tables, name: str) -> Iterator[RetryOwner]:
 
 def has_rival(tables: Tables, name: str, group: str) -> bool:
     """Return whether a group other than `group` could own a retry topic. The result changes only when groups do."""
-    return "+" not in name and any(each.group != group for each in possible_owners(tables, name))
+    return not popped_topic(name) and any(each.group != group for each in possible_owners(tables, name))
 
 
 def owners(tables: Tables, name: str) -> list[RetryOwner]:
@@ -119,7 +119,7 @@ def owners(tables: Tables, name: str) -> list[RetryOwner]:
 
 def legacy_owners(tables: Tables, name: str) -> list[RetryOwner]:
     """Return the subscriptions whose pop retries an earlier release may have stored in this topic."""
-    if "+" in name or tables.topics.get(name.encode()) is None:
+    if popped_topic(name) or tables.topics.get(name.encode()) is None:
         return []
     readings = list(possible_owners(tables, name))
     subscriptions = [each for each in readings if each.topic]

@@ -17,6 +17,7 @@ from broker.metadata.charges import CHARGES
 from broker.metadata.directory import HEADER, OWNER, RECORDS, UNRECORDED, Share
 from broker.metadata.holds import HOLDS
 from broker.metadata.idempotency import KEY_TIME, KEYS, KEYS_ADOPTED, PLACEMENTS
+from broker.metadata.member_filters import MEMBER_FILTERS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
@@ -41,6 +42,7 @@ __all__ = [
     "ITEMS_RELEASED",
     "KINDS",
     "KINDS_ELSEWHERE",
+    "LAST_RESET",
     "LITE_DELETED",
     "LITE_FAILURES",
     "LITE_SILENCE",
@@ -115,6 +117,11 @@ REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
 
 SENT_BACK: Final = RowKind[tuple[int, int], int]("sent back", (Part.GROUP, Part.NUMBER), NUMBER)
 """The log times of a consumer group's recent send-backs, by request id (`consuming/send_back.py`)."""
+
+LAST_RESET: Final = RowKind[tuple[int, int], tuple[int, dict[int, int]]](
+    "last reset", (Part.GROUP, Part.TOPIC), packed(tuple[int, dict[int, int]])
+)
+"""The request id of a consumer group's last reset in a topic, and its offsets by queue key. From level 8 on."""
 
 LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], int](
     "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), NUMBER
@@ -208,13 +215,12 @@ skip messages. The row outlasts further resets until the group has followed one.
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
 """The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
 RECOVERED_TO: Final = SingleRow("recovery", "recovered to", NUMBER)
-"""Where the log ended before that entry, while consumers are expected back. Otherwise 0."""
+"""Where the log ended at the first loss of any kind after which consumers are still expected back. Otherwise 0."""
 RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
 """The term of that loss, once the logical queues' owners are known."""
 LOST_TAIL: Final = SingleRow("recovery", "lost tail", NUMBER)
-"""The last term that began with a promotion or a power loss, and so may lack entries that consumers have read."""
 SURVIVED_TO: Final = SingleRow("recovery", "survived to", NUMBER)
-"""Where the log ended then, while consumers are expected back. Otherwise 0."""
+"""Only 0.4 uses these two rows. `EPOCHS` has the same facts."""
 EPOCHS: Final = SingleRow("recovery", "epochs", packed(tuple[tuple[int, int, int], ...]))
 """Each recent term that began with a loss of either kind, with the log's end and time then."""
 FAILOVERS: Final = SingleRow("leaders", "failovers", packed(tuple[tuple[int, int], ...]))
@@ -242,11 +248,13 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     HOLDS,
     KEYS,
     KINDS_ELSEWHERE,
+    LAST_RESET,
     LITE_DELETED,
     LITE_FAILURES,
     LITE_SUBSCRIPTIONS,
     LITE_SILENCE,
     LOCK_SILENCE,
+    MEMBER_FILTERS,
     MEMBER_SILENCE,
     PLACEMENTS,
     KEYS_ADOPTED,

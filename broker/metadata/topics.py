@@ -29,7 +29,7 @@ from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
 from trimq.message.permissions import PERM_WRITE
 from trimq.message.record import Record, RecordHead
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_UNTIL_DONE
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_FOR_GROUP, KEEP_UNTIL_DONE
 from trimq.wire.sorted_names import SortedNames
 
 __all__ = [
@@ -237,7 +237,7 @@ def topic_of(op: TopicPut) -> Topic:
         "compacted": compacted,
         "lite": message_type == "LITE" and type(op) is TopicPut,
         "lite_expiration_ms": int(minutes) * 60_000 if minutes.isdecimal() and len(minutes) < 9 else 0,
-        "holds_copies": names.is_reserved(op.name) or op.name.startswith(names.RETRY_PREFIX),
+        "holds_copies": names.is_reserved(op.name) or names.is_retry(op.name),
         "limits": RetentionLimits.stored(op.attributes),
         "is_kept": attributes.get(KEEP_UNTIL_DONE) == "true",
     }
@@ -283,10 +283,10 @@ def retried_topic(record: Record | RecordHead) -> bytes:
 
 def _outer_parts(name: str) -> Sequence[str]:
     """Return a retry topic's group and topic. If its name is ambiguous, return the first and the last word instead."""
-    if not name.startswith(names.RETRY_PREFIX):
+    if not names.is_retry(name):
         return ()
-    rest = name.removeprefix(names.RETRY_PREFIX)
-    parts = rest.split("+", 1) if "+" in rest else rest.split("_")
+    group, topic = names.split_retry(name)
+    parts = [group, topic] if topic else group.split("_")
     return parts[0], parts[-1]
 
 
@@ -304,6 +304,7 @@ class Topics:
         "_base",
         "_floors",
         "_forgotten",
+        "_kept_for",
         "_recent",
         "_retries",
         "by_id",
@@ -346,6 +347,8 @@ class Topics:
         """The topics with logical queues. Complete only in the applied state."""
         self.kept: dict[str, Topic] = {}
         """The same for the topics that are kept until done."""
+        self._kept_for: Index[str, str] = Index()
+        """Their names, by the consumer group that they expect."""
         self.sorted_names = SortedNames()
         """Only for the applied state."""
         self.spreading: dict[str, Origin] = {} if base is None else base.spreading
@@ -366,7 +369,7 @@ class Topics:
 
     def retries_naming(self, owner: str) -> list[Topic]:
         """Return the retry topics whose names may refer to a consumer group or topic, sorted by id."""
-        words, prefix = owner.split("_"), names.RETRY_PREFIX + owner
+        words, prefix = owner.split("_"), names.retry_topic(owner)
         indexes = [self._retries] if self._base is None else [self._base._retries, self._retries]
         near = {name for index in indexes for part in {owner, words[0], words[-1]} for name in index.get(part)}
         found = [self.get(name.encode()) for name in near if name.startswith(prefix) or name.endswith(owner)]
@@ -424,11 +427,20 @@ class Topics:
             self._retries.add(part, info.name)
         if isinstance(info, LogicalTopic):
             self.logical[info.name] = info
-        self.kept.pop(info.name, None)
+        self._stop_keeping(info.name)
         if info.is_kept:
             self.kept[info.name] = info
+            self._kept_for.add(info.attributes.get(KEEP_FOR_GROUP, ""), info.name)
         self.highest = max(self.highest, info.tid)
         self.touch(info.name)
+
+    def _stop_keeping(self, name: str) -> None:
+        if (kept := self.kept.pop(name, None)) is not None:
+            self._kept_for.discard(kept.attributes.get(KEEP_FOR_GROUP, ""), name)
+
+    def kept_for(self, group: str) -> list[Topic]:
+        """Return the topics that are kept for a consumer group, even if it has not subscribed to them yet."""
+        return [self.kept[name] for name in self._kept_for.get(group)]
 
     def delete(self, tid: int, position: int = 0) -> Topic | None:
         """Delete a topic by the entry at `position`. Return it, or None if it does not exist, which is harmless."""
@@ -437,7 +449,7 @@ class Topics:
             return None
         del self.by_id[tid]
         self.logical.pop(info.name, None)
-        self.kept.pop(info.name, None)
+        self._stop_keeping(info.name)
         name = info.name.encode()
         del self.by_name[name]
         if self._base is None:
@@ -471,6 +483,7 @@ class Topics:
         self.by_id.clear()
         self.logical.clear()
         self.kept.clear()
+        self._kept_for.clear()
         self.sorted_names.clear()
         self._retries.clear()
         self.highest = self._forgotten = 0

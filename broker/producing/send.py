@@ -22,8 +22,9 @@ from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.charging import on_behalf_of
 from broker.log.requests import Placed, PutMessage, Response, born_host, illegal
+from broker.metadata.clients import ClientTable
 from broker.metadata.groups import retry_policy
-from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
+from broker.metadata.retry_topics import named_owner, possible_owners
 from broker.metadata.topic_rules import Use, conflict
 from broker.producing.pipeline import ATOMIC, BATCH, SEND, Pipeline, is_deferred
 from broker.producing.resends import Resends
@@ -34,8 +35,8 @@ from broker.topics.delivery import Dead, DeliveryEvent, consumer_policy, transit
 from trimq.errors import ProtocolError, RecordError
 from trimq.message import names, properties
 from trimq.message.batch import iter_batch
-from trimq.message.imports import is_import
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.imports import is_import, redrive_group
+from trimq.message.names import LOGICAL_GROUP, is_retry
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -55,8 +56,14 @@ class SendProcessor(Component):
     """Serves the sends of one replica. Requires a leader that admits writes."""
 
     def __init__(
-        self, admission: Admission, counters: Counters, pipeline: Pipeline, cancel: Callable[[str, str, Response], None]
+        self,
+        admission: Admission,
+        counters: Counters,
+        clients: ClientTable,
+        pipeline: Pipeline,
+        cancel: Callable[[str, str, Response], None],
     ) -> None:
+        self._clients = clients
         self._admission = admission
         self._counters = counters
         self._pipeline = pipeline
@@ -157,6 +164,8 @@ class SendProcessor(Component):
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
                 f"consumer group {group} does not exist on this broker: send a heartbeat to create it",
             )
+        if header.producer_group == redrive_group(group):
+            self._require_origin(group, properties.read_from(head.properties))
         if head.sequence is None and not is_import(header.producer_group):
             self._admission.require_slaves_for_retry()
         own_limit = header.max_reconsume_times if request.version >= MAX_RECONSUME_VERSION else None
@@ -171,6 +180,15 @@ class SendProcessor(Component):
             self._admission.ensure_topic(head.topic)
             topic = properties.get(head.properties, b"RETRY_TOPIC") or header.topic.encode()
             self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group)
+
+    def _require_origin(self, group: str, origin: bytes) -> None:
+        """Refuse a redrive that has overlapped with its topic's deletion. Only a pop of that topic would deliver it."""
+        members = self._clients.consumer_group(group)
+        if origin and members is not None and not members.has_push_members and not self._admission.view.topic(origin):
+            raise illegal(
+                f"topic {origin.decode(errors='replace')} does not exist, so the pop consumers of {group} cannot get"
+                " this message: create it, then redrive again"
+            )
 
 
 def decode_message(header: SendHeader, body: bytes, peer: str) -> PutMessage:

@@ -17,6 +17,7 @@ from broker.log.requests import Refused, Response
 from trimq.remoting.listening import host_of, is_local, remote_advice
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.fastjson import bare_keys
+from trimq.wire.body.group import FEATURE_OF_LEVEL
 from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode, SerializeType
 from trimq.wire.command import Command, encode_response
 from trimq.wire.reasons import ANY_REPLICA, Reason
@@ -36,6 +37,7 @@ __all__ = [
     "later",
     "require_local",
     "success",
+    "takes_holds",
 ]
 
 log = logging.getLogger(__name__)
@@ -66,6 +68,12 @@ def client_of(reply: object) -> ClientIdentity | None:
     """Return the client's identity if it sent HELLO, or None for RocketMQ's clients and forwarded requests."""
     found = getattr(reply, "data", None)
     return found if isinstance(found, ClientIdentity) else None
+
+
+def takes_holds(reply: object) -> bool:
+    """Return whether a client's push consumers hold the queues that they read, as trimq's do since feature level 7."""
+    client = client_of(reply)
+    return client is not None and FEATURE_OF_LEVEL[7] in client.features
 
 
 _KEYED_BY_QUEUE = frozenset(

@@ -15,7 +15,7 @@ from broker.filter.selection import Selection, Unexpired
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.store.message_store import Found, NeedDisk
-from trimq.message.names import RETRY_PREFIX
+from trimq.message.names import is_retry
 from trimq.message.record import age_basis, iter_records
 
 if TYPE_CHECKING:
@@ -246,9 +246,7 @@ class LocalQueue(Queue):
         context, topic = self._context, reader.topic
         rows = context.state.tables.rows
         stored_in = self.topic.name  # a pop reads retries under the name of their original topic
-        if rows.single(EXPIRING_RETRIES) and (
-            stored_in.startswith(RETRY_PREFIX) or rows.get(EXPIRING_TOPICS, stored_in)
-        ):
+        if rows.single(EXPIRING_RETRIES) and (is_retry(stored_in) or rows.get(EXPIRING_TOPICS, stored_in)):
             count = partial(context.counters.add, "expired_messages", 1, topic, reader.group)
             return Unexpired(wanted, context.clock.wall_ms, count)
         return wanted
@@ -292,7 +290,7 @@ class LocalQueue(Queue):
         return await self._store.store_time(self.key, end - 1) if end > first else 0
 
     def young(self) -> bool | None:
-        if self.topic.name.startswith(RETRY_PREFIX):
+        if is_retry(self.topic.name):
             return True
         first, end = self.bounds()
         if first > 0 or self._index.first_unit(self.key) > 0:  # expired, purged or compacted

@@ -1,11 +1,13 @@
 """What one live member's filter accepts is not finished by another's."""
 
+from datetime import timedelta
+
 import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
 from tests.position.consumers import MODES, running
-from trimq import Sql, Start, Tag
+from trimq import Retry, Sql, Start, Tag
 
 FILTERS = {
     "tags": (Tag("paid"), Tag("paid || refunded")),
@@ -49,3 +51,34 @@ def test_a_rolling_deployment_loses_nothing(widens, mode, filters):
     counts = {kind: sum(text.startswith(kind) for text in at_narrow + at_wide) for kind in ("paid", "refunded")}
     assert counts["paid"] == 12
     assert counts["refunded"] == 12 or not widens
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("event", ["nothing", "restart", "retries"])
+def test_what_only_one_member_accepts_is_owed_until_it_has_run(event, mode):
+    finished = []
+
+    async def take(message):
+        if event == "retries" and message.attempt == 1:
+            raise Retry(after=timedelta(seconds=2))
+        finished.append(message.text)
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        narrow, wide = FILTERS["tags"]
+        async with cluster.connect() as other, running(mq, mode, take, filter=wide, start=Start.FIRST):
+            async with running(other, mode, take, filter=narrow, start=Start.FIRST):
+                await mq.send("t", "first", tag="viewed")
+                await trio.sleep(25)
+                for number in range(12):
+                    await mq.send("t", str(number), tag="refunded", order_key=str(number))
+                for _ in range(4 * (event == "restart")):
+                    await cluster.sim.nodes[0].stop()
+                    await cluster.sim.nodes[0].start()
+                    await trio.sleep(5)
+                await trio.sleep(30)
+                assert (await mq.admin.lag("g")).messages == 12 - len(finished)
+            await trio.sleep(45)
+
+    scenario()
+    assert sorted(finished, key=int) == [str(number) for number in range(12)]

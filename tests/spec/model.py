@@ -508,7 +508,7 @@ class Model:
         clone.owed = {number: Debt(debt.message) for number, debt in unread.items()}
         for number, allowances in source.tolerated.items():
             clone.tolerated[number] = list(allowances)
-        if len(unread) < len(source.owed) or any(source.tolerated.values()):
+        if source.mode in LITE and (len(unread) < len(source.owed) or any(source.tolerated.values())):
             clone.tolerate({*self._finished_late(source), *source.owed} - unread.keys(), COMMITTED_OFFSET)
         return clone
 
@@ -954,11 +954,13 @@ class Model:
             message.lite_expired = False
 
     def _resume_at_offsets(self, sub: Subscription) -> None:
-        """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
+        """Tolerate a lite group's redelivery from the oldest message in flight, which its offset does not pass."""
+        if sub.mode not in LITE:
+            return
         has_gaps = any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values())
         if has_gaps or any(sub.tolerated.values()):
             sub.tolerate([*self._finished_late(sub), *sub.owed], COMMITTED_OFFSET)
-        elif sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
+        elif sub.owed:  # it may have finished later messages of other lite topics
             sub.tolerate(set(self._finished_late(sub)), COMMITTED_OFFSET)
 
     def _finished_late(self, sub: Subscription) -> list[int]:

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from broker.config import Peer
+from broker.consuming.lost_tail import RETURN_S
 from broker.stopped_stores import listening, open_stopped, read_only
 from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
@@ -44,7 +45,7 @@ def test_random_disasters(seed):
 @pytest.mark.long
 def test_the_disasters_notice_consumers_that_are_not_sent_back():
     with (
-        patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]),
+        patch("broker.consuming.lost_tail.LostTail._send_back"),
         patch("broker.consuming.epochs.Epochs._first_ops", return_value=[]),
     ):
         assert "subscribe skipped" in explore(21, Counter())
@@ -613,7 +614,7 @@ async def test_the_kept_offsets_of_a_pop_group_are_not_fenced(sim):
         survivor = await outdated_store(sim, mq, is_deleted=True)
         await lose_three_messages(sim, mq, survivor)
         await survivor.start()
-        await trio.sleep(100)
+        await trio.sleep(RETURN_S + 100)
         await mq.send("work", "new")
         await reader.commit({queue: 2})
         assert await reader.committed(queue) == 2
@@ -674,7 +675,7 @@ async def test_a_recovery_ends_maintenance(sim):
 
 @in_cluster
 async def test_a_group_that_is_new_long_after_a_recovery_starts_at_the_end(sim):
-    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.recovered_ends.RETURN_S", 5):
+    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.lost_tail.RETURN_S", 5):
         async with sim.client() as mq:
             survivor = await outdated_store(sim, mq)
             await lose_three_messages(sim, mq, survivor)

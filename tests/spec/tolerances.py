@@ -33,7 +33,8 @@ UNCONFIRMED = Tolerance(
 RESET = Tolerance("in flight at a reset", "after a reset. A handler that is running at that moment may overlap")
 COMMITTED_OFFSET = Tolerance(
     "behind the committed offset",
-    "in a clone or a restored backup, which continue at the committed offset",
+    "Lite consumers, and all on Apache's brokers, get again what they finished after an unfinished message",
+    page="backup.md",
 )
 TIMED_OUT = Tolerance(
     "attempt of a lost delivery",

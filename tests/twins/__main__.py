@@ -1,10 +1,10 @@
-"""Run a campaign of twin runs. The exit status is 1 if a difference is neither excused nor known."""
+"""Run a campaign of twin runs. The exit status is 1 if a difference is not excused."""
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections import Counter, defaultdict
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 
 from tests.twins.generator import PAIRS, draw_program, shrink
@@ -40,13 +40,10 @@ def main() -> int:
     options = parser.parse_args()
     seeds = options.only or range(options.first, options.first + options.seeds)
     failed: dict[int, Verdict] = {}
-    known: defaultdict[str, list[int]] = defaultdict(list)
     excused, meetings = Counter[str](), Counter[tuple[str, str]]()
     simulated_s = 0.0
     with ProcessPoolExecutor(options.jobs) as pool:
         for seed, verdict in zip(seeds, pool.map(judge_seed, seeds), strict=True):
-            for name in verdict.known:
-                known[name].append(seed)
             excused.update(verdict.excused.keys())
             meetings.update(verdict.meetings)
             simulated_s += verdict.simulated_s
@@ -56,8 +53,6 @@ def main() -> int:
     print(f"{len(seeds)} seeds, {simulated_s / 3600:.1f} simulated hours, {len(failed)} with new differences")
     for name, count in excused.most_common():
         print(f"  excused in {count} seeds: {name}")
-    for name, its_seeds in sorted(known.items()):
-        print(f"  known in {len(its_seeds)} seeds, such as {', '.join(map(str, its_seeds[:3]))}: {name}")
     pairs = [(action.__name__, event.__name__) for action, event in PAIRS]
     missed = [pair for pair in pairs if not meetings[pair]]
     print(f"{len(pairs) - len(missed)} of {len(pairs)} pairs of an action and an event have met")

@@ -1,4 +1,4 @@
-"""A difference between twins, with the questions that `excuses.py` and `known.py` ask about it."""
+"""A difference between twins, with the questions that `excuses.py` asks about it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What each event may change, and by how much. An event that is not named here must go unnoticed.
 
-Each excuse quotes the manual. Do not add or widen one to make a run pass: fix the fault, or list it in `known.py`.
+Each excuse quotes the manual. Do not add or widen one to make a run pass: fix the fault.
 """
 
 from __future__ import annotations
@@ -303,6 +303,14 @@ def expired(case: Case) -> bool:
 @excuse((*WORK, "lost"), "subscriptions.md", "It is deleted with its topic")
 def deleted_with_its_topic(case: Case) -> bool:
     return any(_was_unfinished(case, each) for each in case.happened(events.DeleteTopic)) and _less_has_happened(case)
+
+
+@excuse(("untrue",), "operations.md", "a stopped consumer group has no lag in a new topic of that name")
+def subscription_ended_with_its_topic(case: Case) -> bool:
+    entry, program = case.difference.entry, case.program
+    is_task = any(each.is_task and program.topic(n) == entry.topic for n, each in enumerate(program.services))
+    was_deleted = bool(case.preceded_by(events.DeleteTopic))
+    return case.subject == "the lag" and entry.value.startswith("0,") and was_deleted and not is_task
 
 
 @excuse(("overtaken",), "guarantees.md", "There is no order between queues")

@@ -80,7 +80,6 @@ def test_a_random_program(seed):
 def test_a_fault_that_was_found(name):
     verdict = judge(REGRESSIONS[name])
     assert [str(difference) for difference in verdict.new] == []
-    assert not verdict.known
 
 
 def test_a_program_replays_exactly():

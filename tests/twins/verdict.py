@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from tests.twins.case import Case
 from tests.twins.excuses import excuse_for
 from tests.twins.journal import Journal
-from tests.twins.known import known_as
 from tests.twins.ledger import Difference, compare
 from tests.twins.program import Program
 from tests.twins.twin import run_twin
@@ -18,7 +17,6 @@ from tests.twins.twin import run_twin
 @dataclass
 class Verdict:
     new: list[Difference] = field(default_factory=list)
-    known: Counter[str] = field(default_factory=Counter)
     excused: Counter[str] = field(default_factory=Counter)
     meetings: set[tuple[str, str]] = field(default_factory=set)
     """The kinds of action and event that were under way at the same time."""
@@ -36,8 +34,6 @@ def judge_journals(program: Program, calm: Journal, disturbed: Journal) -> Verdi
         case = Case(difference, program, calm if difference.is_calm_trouble else disturbed)
         if name := excuse_for(case):
             verdict.excused[name] += 1
-        elif name := known_as(case):
-            verdict.known[name] += 1
         else:
             verdict.new.append(difference)
     for action in disturbed.actions:

@@ -558,6 +558,7 @@ class GroupAdmin(AdminBase):
         move backwards. Raises `BrokerError` if the consumer group does not exist in any replica group.
         """
         header = ResetOffsetHeader(group=group, topic=topic, is_force=force, queue_id=-1 if queue is None else queue.id)
+        header = replace(header, reset_id=self._instance.rng.getrandbits(63))
         if isinstance(to, datetime | Start):
             header = replace(
                 header, timestamp=to_ms(to) if isinstance(to, datetime) else 0 if to is Start.FIRST else -1

@@ -30,7 +30,7 @@ from msgspec import to_builtins
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page, require_continued
-from trimq.admin.redriven import RedriveProgress, redrive_marks, redrive_progress
+from trimq.admin.redriven import redrive_marks, redrive_progress
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
 from trimq.admin.topics import (
@@ -63,6 +63,7 @@ from trimq.message.properties import (
     priority_of,
 )
 from trimq.message.record import unpack_records
+from trimq.message.redrives import ClosedLetters
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, SearchOffsetHeader
@@ -290,7 +291,7 @@ class DeadLetterAdmin(AdminBase):
             return DeadLetterQueue(
                 group,
                 sum(each.messages for each in queues),
-                sum(progress.get(each.queue, RedriveProgress()).open_in(each) for each in queues),
+                sum(progress.get(each.queue, ClosedLetters()).count_open(each.first, each.end) for each in queues),
                 max((each.last_ms for each in queues), default=0),
                 sum(recent),
             )
@@ -298,7 +299,7 @@ class DeadLetterAdmin(AdminBase):
         found = await in_parallel(sorted(groups), count)
         return sorted((each for each in found if each.total), key=lambda each: -each.last_ms)
 
-    async def _redriven(self, group: str, queues: Sequence[QueueRange]) -> dict[Queue, RedriveProgress]:
+    async def _redriven(self, group: str, queues: Sequence[QueueRange]) -> dict[Queue, ClosedLetters]:
         found = {}
         for each in queues:
             with optional(f"redriven letters of {group}"):
@@ -396,9 +397,8 @@ async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> 
                 query = QueryOffsetHeader(consumer_group=redrive_group(group), topic=queue.topic, queue_id=queue.id)
                 first = await offset(queue, RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, search)
                 done = await offset(queue, RequestCode.QUERY_CONSUMER_OFFSET, query)
-                found += RedriveProgress(
-                    max(first, done), await redrive_marks(session, group, queue) or frozenset()
-                ).open_in(held)
+                closed = ClosedLetters(done, await redrive_marks(session, group, queue) or frozenset())
+                found += closed.count_open(max(first, held.first), held.end)
         return found
 
     names = await session.topics()
@@ -704,7 +704,9 @@ async def _require_push(letter: DeadLetterMessage, retry_queues: RetryQueues) ->
 
 async def _require_readable(instance: Instance, session: Session, group: str, *, only_open: bool) -> None:
     for held in await unreadable_queues(session, dlq_topic(group)):
-        if not only_open or (await redrive_progress(instance, session, group, held.queue)).open_in(held):
+        if not only_open or (await redrive_progress(instance, session, group, held.queue)).count_open(
+            held.first, held.end
+        ):
             report_unreadable(held.queue)
 
 

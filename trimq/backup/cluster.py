@@ -33,6 +33,7 @@ from trimq.message.names import (
     is_reserved,
     is_system_group,
     is_system_topic,
+    popped_topic,
     reply_topic,
     retry_topic,
 )
@@ -297,7 +298,7 @@ def require_topics(brokers: Mapping[str, BrokerLayout], topics: Iterable[str]) -
 
 def belongs_to(topic: str, only: Collection[str]) -> bool:
     """Return whether `only` is empty, or includes the topic or the topic whose pop retries it holds."""
-    return not only or topic in only or topic.partition("+")[2] in only
+    return not only or topic in only or popped_topic(topic) in only
 
 
 async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[QueueSpan]:

@@ -16,8 +16,15 @@ from trimq.admin.catalog import catalog_at
 from trimq.admin.replica_groups import is_trimq
 from trimq.backup.cluster import BrokerLayout, replica_groups
 from trimq.errors import BadRequest
-from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP, group_of_retry, pop_retry_owners, retry_topic
-from trimq.message.pop import pop_retry_topic
+from trimq.message.names import (
+    DEFAULT_TOPIC,
+    LOGICAL_GROUP,
+    group_of_retry,
+    legacy_retry_topic,
+    pop_retry_owners,
+    popped_topic,
+    retry_topic,
+)
 from trimq.wire.body.catalog import SUBSCRIPTION, CatalogEntry
 from trimq.wire.body.subscriptions import SubscriptionRecord
 
@@ -88,7 +95,7 @@ class Destination:
         has_subscriptions = await catalog_at(self.mq.admin.session, here, topics=[DEFAULT_TOPIC]) is not None
         needs_groups = not has_subscriptions and await is_trimq(self.mq.admin.session, here)
         for old, (group, topic) in owners.items():
-            new = retry_topic(group, topic) if has_subscriptions else pop_retry_topic(topic, group)
+            new = retry_topic(group, topic) if has_subscriptions else legacy_retry_topic(group, topic)
             if new != old and new in topics:  # an upgraded cluster may have both
                 new = old
             self._renamed[name, old] = new
@@ -97,7 +104,7 @@ class Destination:
             # An older trimq accepts a send to a retry topic only if a consumer group of that full name exists.
             if needs_groups and (helper := group_of_retry(new)):
                 groups.setdefault(helper, {"groupName": helper, "retryQueueNums": 0})
-            elif has_subscriptions and "+" not in old:
+            elif has_subscriptions and not popped_topic(old):
                 record = SubscriptionRecord(group=group, topic=topic, mode="pop")
                 self.subscriptions.append(CatalogEntry.of(SUBSCRIPTION, group, record, topic=topic))
         return replace(broker, topics=topics, groups=groups)
@@ -114,7 +121,7 @@ def _with_retry_groups(broker: BrokerLayout) -> BrokerLayout:
 def _pop_owner(topic: str, broker: BrokerLayout) -> tuple[str, str] | None:
     """Return the consumer group and topic whose pop retries a topic holds, or None if it is not a pop retry topic."""
     readings = pop_retry_owners(topic, sorted(broker.offsets))
-    if "+" in topic:
+    if popped_topic(topic):
         return readings[0] if readings else None
     if group_of_retry(topic) in broker.groups:
         return None

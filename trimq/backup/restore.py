@@ -66,7 +66,7 @@ from trimq.env import Clock
 from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.imports import COPY_GROUP, properties_for
-from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, RETRY_PREFIX, is_derived, retry_topic
+from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, is_derived, is_retry, retry_topic
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.remoting.system import SystemClock
@@ -132,7 +132,7 @@ class CopyProducers:
     clock: Clock
 
     def copier(self, queue: trimq.Queue, *, compacted: bool = False) -> QueueCopier:
-        producer = self.single if queue.topic.startswith(RETRY_PREFIX) else self.batching
+        producer = self.single if is_retry(queue.topic) else self.batching
         return QueueCopier(producer, queue, compacted=compacted, clock=self.clock)
 
 
@@ -173,7 +173,7 @@ class QueueCopier:
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
             messages.append((message, _text(properties, message.id), self.queue))
-        used = [record.reconsume_times for record in records] if self.queue.topic.startswith(RETRY_PREFIX) else []
+        used = [record.reconsume_times for record in records] if is_retry(self.queue.topic) else []
         with anyio.move_on_after(PATIENCE_S):
             return await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED), used_attempts=used)
         return [SendUnknown("timed out waiting for a response")] * len(records)
@@ -353,7 +353,7 @@ def _stage(span: QueueSpan) -> int:
     """Return when a queue is copied: before those whose failed messages a running consumer would add to it."""
     if span.topic.startswith(DLQ_PREFIX):
         return 0
-    return 1 if span.topic.startswith(RETRY_PREFIX) else 2
+    return 1 if is_retry(span.topic) else 2
 
 
 async def _prepare(

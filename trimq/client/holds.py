@@ -35,6 +35,7 @@ from trimq.wire.body.holds import (
     CHANGES_MAX,
     NO_PROGRESS,
     PAIRS_MAX,
+    STARTED_MAX,
     HoldChange,
     HoldRequest,
     HoldResponse,
@@ -115,6 +116,7 @@ class Holds:
         *,
         borrows: bool = False,
     ) -> None:
+        self.running_in: Callable[[QueueLease], Collection[int]] = lambda _lease: ()
         self.loans_changed: Callable[[QueueLease], None] = lambda _: None
         """Called when some of a lease's borrowed messages may have been finished or given back."""
         self._borrows = borrows
@@ -392,7 +394,9 @@ class Holds:
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         stamps = claim.stamps(reader.lease)
-        if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
+        started = tuple(sorted(self.running_in(reader.lease))[:STARTED_MAX])
+        state = claim.resets, offset, progress, started
+        if sent is not None and (sent.resets, sent.offset, sent.progress, sent.started) == state:
             claim.is_stored &= stamps in ((), sent.stamps)
             if claim.is_stored and claim.answered == claim.doubts:
                 return None
@@ -410,6 +414,7 @@ class Holds:
             offset=offset,
             progress=progress,
             stamps=stamps,
+            started=started,
         )
         return claim.sent
 

@@ -422,7 +422,8 @@ class PopConsumer:
                 logical = route is not None and bool(route.owners) and popped.handle.retry == NORMAL
                 queue = queues[place] = Queue(topic, LOGICAL_GROUP if logical else group, popped.handle.queue)
             lease = PopLease(leases, group, topic, popped, now, stale_at)
-            message = decode_record(popped.record, queue, tags, lease)
+            checked = tags if popped.handle.retry == NORMAL else frozenset()  # a retry has matched a member's filter
+            message = decode_record(popped.record, queue, checked, lease)
             if message is None:
                 self._tasks.start_soon(lease.drop)  # the tag's hash matched, but the tag does not
                 continue

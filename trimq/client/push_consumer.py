@@ -173,6 +173,7 @@ class PushConsumer:
         holds = Holds(instance, options.group, readers, self._hold_lost, borrows=not options.ordered)
         self._engine: Engine[Pushed] = Engine(instance, options, tasks.start_soon)
         self._source = QueueSource(self._engine, options, readers, self._running, holds)
+        holds.running_in = self._source.running
         self._assignment = Assignment(instance, options, readers, self._source, holds, tasks, self._changed)
         self._instance = instance
         self._options = options
@@ -389,10 +390,10 @@ class PushConsumer:
         self._changes.end()
 
     async def _resign_when_stopped(self) -> None:
-        """Let the other members have the queues if handlers still run a while after `stop`."""
+        """Let the other members have the queues if the consumer is still open a while after `stop`."""
         await self._stopped.wait()
         await anyio.sleep(RESIGN_AFTER_S)
-        if self._engine.runner.blocks and await self._assignment.resign():
+        if await self._assignment.resign():
             self._instance.remove_consumer(self)
 
     async def _leave(self) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from trimq.message import properties
-from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, TRANSIT_TOPIC, is_derived
+from trimq.message.names import MAX_GROUP_BYTES, TRANSIT_TOPIC, is_derived, is_retry, popped_topic
 
 __all__ = [
     "COPY_GROUP",
@@ -62,9 +62,9 @@ def properties_for(raw: bytes, topic: str, *, keep: Collection[bytes] = ()) -> b
 
 def real_topic(topic: str, raw: bytes) -> str:
     """Return the topic that consumers see for a message stored in `topic` with these properties."""
-    if not topic.startswith(RETRY_PREFIX):
+    if not is_retry(topic):
         return topic
-    popped = topic.partition("+")[2]  # pop reports this as the topic of a retry, regardless of its properties
+    popped = popped_topic(topic)  # pop reports this as the topic of a retry, regardless of its properties
     return popped or (properties.get(raw, b"RETRY_TOPIC") or b"").decode(errors="replace") or topic
 
 

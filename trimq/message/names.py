@@ -40,13 +40,17 @@ __all__ = [
     "is_derived",
     "is_percent_encoded",
     "is_reserved",
+    "is_retry",
     "is_system_group",
     "is_system_topic",
     "is_users_topic",
+    "legacy_retry_topic",
     "owned_by",
     "pop_retry_owners",
+    "popped_topic",
     "reply_topic",
     "retry_topic",
+    "split_retry",
 ]
 
 LOGICAL_GROUP: Final = "__syslo__global__"
@@ -181,6 +185,27 @@ def retry_topic(group: str, topic: str = "") -> str:
     return f"{RETRY_PREFIX}{group}+{topic}" if topic else RETRY_PREFIX + group
 
 
+def legacy_retry_topic(group: str, topic: str) -> str:
+    """Return RocketMQ's ambiguous name for a pop retry topic. Acknowledgements use it, and early releases stored it."""
+    return f"{RETRY_PREFIX}{group}_{topic}"
+
+
+def is_retry(topic: str) -> bool:
+    """Return whether this is a retry topic of any kind."""
+    return topic.startswith(RETRY_PREFIX)
+
+
+def split_retry(name: str) -> tuple[str, str]:
+    """Return the arguments of `retry_topic` for a retry topic's name. A legacy name reads as a group's own."""
+    group, _, topic = name.removeprefix(RETRY_PREFIX).partition("+")
+    return group, topic
+
+
+def popped_topic(name: str) -> str:
+    """Return the topic in a name of the form `%RETRY%group+topic`, or "" for any other name."""
+    return split_retry(name)[1] if is_retry(name) else ""
+
+
 def reply_topic(cluster: str) -> str:
     """Return the name of a cluster's topic for request-reply responses."""
     return f"{cluster}_REPLY_TOPIC"
@@ -193,7 +218,7 @@ def dlq_topic(group: str) -> str:
 
 def group_of_retry(topic: str) -> str | None:
     """Return the consumer group of a retry topic, or None for any other topic."""
-    return owned_by(topic) if topic.startswith(RETRY_PREFIX) else None
+    return owned_by(topic) if is_retry(topic) else None
 
 
 def owned_by(topic: str) -> str | None:
@@ -209,12 +234,11 @@ def pop_retry_owners(topic: str, groups: Iterable[str]) -> list[tuple[str, str]]
 
     `%RETRY%group+topic` is unambiguous. `%RETRY%group_topic` has one candidate for each of `groups` that matches.
     """
-    name = topic.removeprefix(RETRY_PREFIX)
-    if name == topic:
+    if not is_retry(topic):
         return []
-    group, plus, origin = name.partition("+")
-    if plus:
-        return [(group, origin)]
+    name, origin = split_retry(topic)
+    if origin:
+        return [(name, origin)]
     return [(group, name[len(group) + 1 :]) for group in groups if name.startswith(f"{group}_")]
 
 

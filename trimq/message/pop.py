@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from trimq.errors import ProtocolError
-from trimq.message.names import RETRY_PREFIX
+from trimq.message.names import is_retry, legacy_retry_topic, popped_topic, retry_topic
 
 __all__ = [
     "ANY_QUEUE",
@@ -61,14 +61,14 @@ QueueKey = tuple[int, int]
 
 def pop_retry_topic(topic: str, group: str) -> str:
     """Return the topic that a pop consumer names to acknowledge a retry, stored in `retry_topic(group, topic)`."""
-    return f"{RETRY_PREFIX}{group}_{topic}"
+    return legacy_retry_topic(group, topic)
 
 
 def retry_flag(topic: str) -> int:
     """Return the retry flag that represents the topic in a handle."""
-    if not topic.startswith(RETRY_PREFIX):
+    if not is_retry(topic):
         return NORMAL
-    return RETRY_V2 if "+" in topic else RETRY
+    return RETRY_V2 if popped_topic(topic) else RETRY
 
 
 def real_topic(topic: str, group: str, flag: int) -> str:
@@ -78,9 +78,9 @@ def real_topic(topic: str, group: str, flag: int) -> str:
     if flag == RETRY:
         return pop_retry_topic(topic, group)
     if flag == RETRY_V2:
-        return f"{RETRY_PREFIX}{group}+{topic}"
+        return retry_topic(group, topic)
     if flag == GROUP_RETRY:
-        return f"{RETRY_PREFIX}{group}"
+        return retry_topic(group)
     raise ProtocolError(f"the retry flag must be 0 to 3, got {flag!r}")
 
 

@@ -20,7 +20,7 @@ from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest, NoRoute
-from trimq.message.names import RETRY_PREFIX
+from trimq.message.names import is_retry
 from trimq.message.retry import RetryPolicy
 from trimq.outbox.database import Connection
 from trimq.tasks.running import in_loop_of
@@ -141,7 +141,7 @@ class Service:
         """Also check the topics that its patterns match, which it may not have found yet."""
         mq, options, positions = self._app.mq, consumer._options, consumer.positions()
         filters = {queue: options.topics[queue.topic] for queue in positions if queue.topic in options.topics}
-        filters |= {queue: Tag("*") for queue in positions if queue.topic.startswith(RETRY_PREFIX)}
+        filters |= {queue: Tag("*") for queue in positions if is_retry(queue.topic)}
         async with mq.pull() as reader:
 
             async def add(matches: Mapping[str, Match]) -> None:

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.consuming.jobs.states import Reader, behind, closed_letters
+from broker.consuming.jobs.states import Reader, behind
+from broker.consuming.redrive import closed_letters
 from broker.slices import Sliced
 from trimq.message import names, properties
 from trimq.message.record import Record
@@ -112,13 +113,13 @@ class JobCounts:
     async def _dead(self, reader: Reader, budget: ScanBudget) -> int:
         topic, count = self._state.topics.get(names.dlq_topic(reader.group).encode()), 0
         for queue in () if topic is None else self._queues.served(topic):
-            done, marks = closed_letters(self._state.tables, reader.group, queue.key)
-            first = max(done, queue.bounds()[0])
-            closed = sorted(offset for offset in marks if offset >= first)
+            closed = closed_letters(self._state.tables, reader.group, queue.key)
+            first = max(closed.done, queue.bounds()[0])
+            marks = closed.marks_from(first)
             if len([*self._state.tables.subscriptions.topics(reader.gid)]) > 1:
-                count += await self._backlog.dead_letters(reader.group, queue, reader.topic, first, closed, budget)
+                count += await self._backlog.dead_letters(reader.group, queue, reader.topic, first, marks, budget)
             else:
-                count += queue.count_from(first) - len(closed)
+                count += queue.count_from(first) - len(marks)
         return count
 
 

@@ -19,7 +19,8 @@ import trio
 
 from broker.consuming.jobs.finding import Finder, Job
 from broker.consuming.jobs.notes import Notes, record_at
-from broker.consuming.jobs.states import Copy, Judge, Reader, behind, closed_letters
+from broker.consuming.jobs.states import Copy, Judge, Reader, behind
+from broker.consuming.redrive import closed_letters
 from broker.deferred.delay_routing import due_of
 from broker.metadata.leases import LeaseState
 from broker.metadata.skips import gaps
@@ -63,7 +64,8 @@ class _Source:
     def time_ms(self) -> int:
         if self.head is None:
             return 0
-        return due_of(self.head.record) if self.key == _TIMERS else self.head.record.store_ms
+        record = self.head.record
+        return due_of(record) if record.topic == names.TIMER_TOPIC.encode() else record.store_ms
 
 
 class Lister:
@@ -77,6 +79,7 @@ class Lister:
         notes: Notes,
         finder: Finder,
         timers: DelayedMessages,
+        retries: DelayedMessages,
         judge: Callable[[], Judge],
     ) -> None:
         self._state = state
@@ -85,6 +88,7 @@ class Lister:
         self._notes = notes
         self._finder = finder
         self._timers = timers
+        self._retries = retries
         self._judge = judge
 
     async def page(
@@ -132,9 +136,13 @@ class Lister:
                     offsets = deque(islice(self._offsets(reader, state, queue, start), most))
                     sources.append(_Source(queue.key, offsets, partial(self._finder.copy_at, reader, queue.key)))
                     await trio.lowlevel.checkpoint()
-        if state is JobState.SCHEDULED and (start := start_of(_TIMERS)) is not None:
-            await self._timers.refresh()
-            timers = self._timers.waiting(reader.topic, divmod(start, _LAST), most)
+        if state in (JobState.SCHEDULED, JobState.RETRYING) and (start := start_of(_TIMERS)) is not None:
+            is_retry = state is JobState.RETRYING
+            delayed, name = (
+                (self._retries, names.retry_topic(reader.group)) if is_retry else (self._timers, reader.topic)
+            )
+            await delayed.refresh()
+            timers = delayed.waiting(name, divmod(start, _LAST), most)
             items = deque(due_ms * _LAST + position for due_ms, position in timers)
             sources.append(_Source(_TIMERS, items, lambda item: self._copy_at(reader, item % _LAST)))
         if state is JobState.GONE and (start := start_of(_CANCELLATIONS)) is not None:
@@ -146,15 +154,16 @@ class Lister:
         """Return the offsets that may be in a state, from `start` on in the order of the listing."""
         cursor, (first, end) = self._judge().cursor_at(reader.gid, queue.key), queue.bounds()
         if state is JobState.DEAD:
-            done, marks = closed_letters(self._state.tables, reader.group, queue.key)
-            return (offset for offset in _downwards([(max(first, done), end)], start) if offset not in marks)
+            closed = closed_letters(self._state.tables, reader.group, queue.key)
+            return (offset for offset in _downwards([(max(first, closed.done), end)], start) if offset not in closed)
         if state is JobState.GONE:
             skipped = [(low, high) for low, high, cause in cursor.skips.ranges if cause.is_certain]
             return _downwards([*skipped, (cursor.next, first)], start)
         if state is JobState.DONE:
             return _finished(cursor, start)
         if state is not JobState.WAITING:
-            return cursor.offsets_in(_LEASE_STATES[state], start)
+            pushed = sorted(offset for offset in _pushed(cursor, state) if offset >= max(start, cursor.next))
+            return chain(cursor.offsets_in(_LEASE_STATES[state], start), pushed)
         unread = gaps(max(start, first, cursor.next), end, cursor.pushed.finished)
         held_up = [offset for offset in behind(cursor) if offset >= start]
         leased = heapq.merge(held_up, cursor.offsets_in(_LEASE_STATES[state], max(start, first)))
@@ -193,6 +202,13 @@ def _downwards(ranges: list[tuple[int, int]], start: int) -> Iterator[int]:
         yield from range(min(start, end - 1), first - 1, -1)
 
 
+def _pushed(cursor: Cursor, state: JobState) -> Iterable[int]:
+    if state is JobState.RETRYING and (delayed := cursor.pushed.delayed) is not None:
+        return [delayed.offset]
+    return cursor.pushed_to if state is JobState.RUNNING else ()
+
+
 def _finished(cursor: Cursor, start: int) -> Iterator[int]:
+    yield from _downwards([(max(first, cursor.next), end) for first, end in cursor.pushed.finished], start)
     for first, end in reversed([*gaps(0, cursor.next, [skip[:2] for skip in cursor.skips.ranges])]):
         yield from cursor.without_lease(first, min(start + 1, end))

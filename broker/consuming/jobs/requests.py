@@ -21,12 +21,12 @@ from broker.consuming.jobs.states import DELETED_TOPIC, Judge, Reader
 from broker.filter.selection import FilterCache
 from broker.hooks import Component
 from broker.metadata.ops import LEVEL_8
-from broker.metadata.retry_topics import is_retry
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.store.errors import StoreError
 from broker.store.message_store import Found
 from trimq.message import names, properties
+from trimq.message.names import is_retry
 from trimq.message.record import Record, pack_record
 from trimq.wire.body.jobs import (
     PAGE_MAX,
@@ -102,6 +102,7 @@ class JobRequests(Component):
             cursors=cursors,
             workers=workers,
             filters=FilterCache(),
+            is_member=members.is_alive,
         )
 
         def applied() -> Judge:
@@ -109,7 +110,7 @@ class JobRequests(Component):
 
         timers = DelayedMessages(state, store, lambda topic: not is_retry(topic))
         self._finder = finder = Finder(state, store, queues, notes, applied)
-        self._lister = Lister(state, store, queues, notes, finder, timers, applied)
+        self._lister = Lister(state, store, queues, notes, finder, timers, backlog.delayed, applied)
         self.counts = JobCounts(state, queues, cursors, subscriptions, backlog, members, statistics, finder, timers)
         self.changes = JobChanges(
             admission, queues, cursors, notes, finder, lambda: judge(admission.view.tables, cursors.at)

@@ -8,15 +8,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.consuming.other_filters import filters_of
+from broker.consuming.redrive import closed_letters
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import due_of
-from broker.filter.selection import FilterCache, FilterError, accepts, expiry_ms
+from broker.filter.selection import FilterCache, accepts, expiry_ms
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.ops import key_of
-from broker.metadata.row_kinds import DELAY_OFFSETS, REDRIVEN
+from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.skips import Cause
 from trimq.message import names, properties
-from trimq.message.imports import redrive_group
 from trimq.message.record import Record
 from trimq.wire.body import jobs
 from trimq.wire.body.holds import includes
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from broker.topics.resolver import Queues
     from trimq.env import Clock
 
-__all__ = ["DELETED_TOPIC", "NO_GROUP", "PURGED", "Copy", "Judge", "Reader", "behind", "closed_letters", "id_of"]
+__all__ = ["DELETED_TOPIC", "NO_GROUP", "PURGED", "Copy", "Judge", "Reader", "behind", "id_of"]
 
 NO_GROUP: Final = -1
 DELETED_TOPIC: Final = -1
@@ -96,14 +97,6 @@ def behind(cursor: Cursor) -> dict[int, Lease]:
     return {offset: lease for offset, lease in blocking.items() if offset != first and not lease.is_held}
 
 
-def closed_letters(tables: Tables, group: str, key: int) -> tuple[int, frozenset[int]]:
-    """Return the offset below which dead letters are redriven or cancelled, and the later ones that are."""
-    gid = tables.groups.offsets_id(redrive_group(group))
-    if gid is None:
-        return 0, frozenset()
-    return tables.offsets.get(gid, key) or 0, frozenset(tables.rows.get(REDRIVEN, (gid, key)) or ())
-
-
 @dataclass(frozen=True, slots=True)
 class Judge:
     """Derives states from the applied tables, or from the leader's view.
@@ -120,6 +113,7 @@ class Judge:
     cursors: Cursors
     workers: Workers
     filters: FilterCache
+    is_member: Callable[[str, str], bool]
 
     def row(self, reader: Reader, copy: Copy) -> JobRow:
         record, stored_in = copy.record, copy.record.topic.decode()
@@ -169,8 +163,7 @@ class Judge:
         return _gone(row, jobs.CANCELLED)
 
     def _dead(self, reader: Reader, row: JobRow, record: Record, queue: Queue) -> JobRow:
-        done, marks = closed_letters(self.tables, reader.group, queue.key)
-        if row.offset < done or row.offset in marks:
+        if row.offset in closed_letters(self.tables, reader.group, queue.key):
             return replace(row, reason=_TOO_OLD) if self._is_rewritten(record, queue) else _gone(row, jobs.REDRIVEN)
         if row.offset < queue.bounds()[0]:
             return _gone(row, PURGED)
@@ -197,8 +190,9 @@ class Judge:
         """No pop has reached it. A push consumer may have, and has told so much with its last commit."""
         pushed = cursor.pushed
         row = replace(row, attempt=row.attempt + cursor.failures([row.offset]).get(row.offset, 0))
-        if row.offset in cursor.lent or row.offset == pushed.running:
-            return replace(row, state=JobState.RUNNING, attempt=row.attempt + 1)
+        client = cursor.pushed_to.get(row.offset)
+        if client is not None and (row.offset in cursor.lent or self.is_member(reader.group, client)):
+            return replace(row, state=JobState.RUNNING, attempt=row.attempt + 1, worker=client)
         if reason := self._why_undeliverable(record, row.offset, queue) or self._why_unwanted(reader, record):
             return _gone(row, reason)
         if pushed.delayed is not None and pushed.delayed.offset == row.offset:
@@ -238,14 +232,10 @@ class Judge:
     def _why_unwanted(self, reader: Reader, record: Record) -> str:
         """Judge by the group's present filter. Retries have matched before."""
         subscription = self.tables.subscriptions.get(reader.gid, reader.topic)
-        if subscription is None or not subscription.expression or record.topic != reader.topic.encode():
+        if subscription is None or record.topic != reader.topic.encode():
             return ""
-        expression, kind = subscription.expression, subscription.expression_type
-        try:
-            wanted = self.filters.known(expression, kind) or self.filters.compile(expression, kind)
-        except FilterError:
-            return ""
-        return "" if accepts(wanted, record.properties) else jobs.FILTERED
+        wanted = filters_of(self.tables, reader.gid, reader.topic, subscription, self.filters)
+        return "" if not wanted or any(accepts(each, record.properties) for each in wanted) else jobs.FILTERED
 
 
 def _gone(row: JobRow, reason: str) -> JobRow:

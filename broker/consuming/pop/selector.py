@@ -26,7 +26,7 @@ from broker.config import BrokerConfig
 from broker.consuming.change import Change
 from broker.consuming.consumer_groups import RECONNECT_S, GroupMembers
 from broker.consuming.cursor import Cursor, Cursors
-from broker.consuming.other_filters import Claim
+from broker.consuming.other_filters import Claim, OtherFilters
 from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
 from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, KeysUnknown, key_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
@@ -37,13 +37,13 @@ from broker.filter.selection import ALL, Selection
 from broker.hooks import Component
 from broker.index import Index
 from broker.log.admission import Admission
-from broker.metadata.clients import TRIMQ_LANGUAGE, ClientTable
+from broker.metadata.clients import ClientTable
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.state import Deleted
 from broker.metadata.subscriptions import Subscription as StoredSubscription
 from broker.server.metrics import Counters
-from broker.server.request import Refused
+from broker.server.request import Refused, takes_holds
 from broker.store.message_store import Found
 from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
@@ -88,6 +88,7 @@ class PopSelector(Component):
         admission: Admission,
         clients: ClientTable,
         members: GroupMembers,
+        other_filters: OtherFilters,
         counters: Counters,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
@@ -100,6 +101,7 @@ class PopSelector(Component):
         self._admission = admission
         self._clients = clients
         self._members = members
+        self._other_filters = other_filters
         self._counters = counters
         self._queues = queues
         self._subscriptions = subscriptions
@@ -185,9 +187,7 @@ class PopSelector(Component):
         if wait.active and not wait.query_only:
             self._subscriptions.check_unbound(wait.group)
         self._adopt_retries(wait)
-        wait.contest = None
-        if wait.group in self._members.in_conflict:
-            wait.contest = self._members.filters.contest(wait.group, wait.topic, wait.reply, wait.filter)
+        wait.contest = self._other_filters.contest(wait.group, wait.topic, wait.reply, wait.filter)
         try:
             return self._gather(wait)
         except StartUnknown as missing:
@@ -228,7 +228,7 @@ class PopSelector(Component):
         """Return whether a push member may read a retry queue. trimq's members say so by holding it."""
         found = self._clients.consumer_group(group)
         pulling = [] if found is None else [each for each in found.members.values() if retries in each.subscriptions]
-        all_hold = self._cursors.has_states and all(each.language == TRIMQ_LANGUAGE for each in pulling)
+        all_hold = self._cursors.has_states and all(takes_holds(each.link) for each in pulling)
         return bool(cursor.lent or (pulling and (cursor.holder or not all_hold)))
 
     def _gather(self, wait: PopWait) -> Gathered:

@@ -27,6 +27,7 @@ from broker.store.errors import StoreError
 from broker.topics.copies import retry_of
 from broker.topics.delivery import Redeliver
 from trimq.message import properties
+from trimq.message.names import is_retry
 from trimq.message.record import Record, unpack_records
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class StrandedRetries(Component):
     def _check_soon(self, topics: Iterable[Topic | None]) -> None:
         if self._pending is not None:
             for topic in topics:
-                if topic is not None and topic.holds_copies and retry_topics.is_retry(topic.name):
+                if topic is not None and topic.holds_copies and is_retry(topic.name):
                     self._pending[topic.tid] = None
                     self._wake.set()
 

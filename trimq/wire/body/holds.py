@@ -21,6 +21,7 @@ __all__ = [
     "LOAN_S",
     "NO_PROGRESS",
     "PAIRS_MAX",
+    "STARTED_MAX",
     "Delay",
     "HoldChange",
     "HoldRequest",
@@ -35,6 +36,7 @@ __all__ = [
 
 CHANGES_MAX: Final = 128
 """The most queues in one request, which becomes one entry."""
+STARTED_MAX: Final = 256
 PAIRS_MAX: Final = 1_024
 """The most finished ranges and attempts in one request, and so in one queue."""
 COPIED_PAIRS_MAX: Final = 20_480
@@ -140,6 +142,8 @@ class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     """The offset to commit. None in a take, and in the release of a queue that was never read."""
     progress: QueueProgress = NO_PROGRESS
     stamps: Stamps = ()
+    started: Annotated[tuple[_Natural, ...], Meta(max_length=STARTED_MAX)] = ()
+    """In a keep, the messages that are in handlers. They are only shown, as the states of jobs."""
 
 
 class HoldRequest(Body, frozen=True, kw_only=True):

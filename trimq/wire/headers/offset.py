@@ -34,6 +34,8 @@ class ResetOffsetHeader(Header, frozen=True, kw_only=True):
     """Negative means every queue."""
     offset: I64 | None = None
     """An explicit offset, instead of a timestamp."""
+    reset_id: I64 | None = None
+    """trimq: a random number, by which the broker recognises a request that is repeated after a failover."""
 
 
 class ResetClientHeader(Header, frozen=True, kw_only=True):

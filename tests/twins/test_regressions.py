@@ -1,4 +1,4 @@
-"""Each known difference has an example. When a redesign removes the difference, delete both."""
+"""Programs whose twins once differed."""
 
 import pytest
 
@@ -14,7 +14,6 @@ from tests.twins.events import (
     RestartNameServers,
     RollingRestart,
 )
-from tests.twins.known import KNOWN
 from tests.twins.program import Layout, Program, Service
 from tests.twins.verdict import judge
 
@@ -120,13 +119,6 @@ EXAMPLES = {
 }
 
 
-@pytest.mark.parametrize("known", KNOWN, ids=lambda known: known.name)
-def test_it_still_happens(known):
-    verdict = judge(EXAMPLES[known.name])
-    assert str(known) in verdict.known
-    assert not verdict.new
-
-
-@pytest.mark.parametrize("name", sorted(EXAMPLES.keys() - {known.name for known in KNOWN}))
+@pytest.mark.parametrize("name", EXAMPLES)
 def test_it_no_longer_happens(name):
     assert not judge(EXAMPLES[name]).new

@@ -1,0 +1,22 @@
+"""The filters of a consumer group's members, stored for as long as they differ (`broker.consuming.other_filters`)."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker.metadata.rows import Part, RowKind, packed
+
+__all__ = ["MEMBER_FILTERS", "MemberFilter"]
+
+
+class MemberFilter(NamedTuple):
+    expression: str
+    expression_type: str
+    client: str
+    """One of the members that use it."""
+
+
+MEMBER_FILTERS: Final = RowKind[tuple[int, str], tuple[MemberFilter, ...]](
+    "member filters", (Part.GROUP, Part.TOPIC_NAME), packed(tuple[MemberFilter, ...])
+)
+"""By consumer group and topic, two or more filters. From level 8 on."""
