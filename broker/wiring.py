@@ -44,30 +44,21 @@ from broker.cluster.old_deletions import OldDeletions
 from broker.cluster.other_groups import OtherGroups
 from broker.cluster.registration import Registration, SystemTopics
 from broker.config import BrokerConfig
-from broker.consuming.assignment import AssignmentProcessor
-from broker.consuming.backlog import Backlog
-from broker.consuming.clients import ClientProcessor, Housekeeping
-from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
-from broker.consuming.consumers import ConsumerProcessor
-from broker.consuming.copies import PositionImports
-from broker.consuming.cursor import Cursors
-from broker.consuming.delayed import DelayedMessages
-from broker.consuming.deleted_retries import DeletedRetries
-from broker.consuming.epochs import Epochs
-from broker.consuming.expiry import LeaseExpiry
-from broker.consuming.holds import QueueHolds
+from broker.consuming.backlog.delayed import DelayedMessages
+from broker.consuming.backlog.keeping import Keeping
+from broker.consuming.backlog.lag import Backlog
+from broker.consuming.backlog.unfinished import Unfinished
 from broker.consuming.jobs.notes import Notes
 from broker.consuming.jobs.requests import JobRequests
 from broker.consuming.jobs.workers import Workers
-from broker.consuming.keeping import Keeping
-from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HoldTable, LongPolling
-from broker.consuming.lost_tail import LostTail
-from broker.consuming.offset_resets import OffsetResets
-from broker.consuming.offsets import OffsetCommits
-from broker.consuming.other_filters import OtherFilters
-from broker.consuming.pending_offsets import PendingCollector
+from broker.consuming.members.assignment import AssignmentProcessor
+from broker.consuming.members.clients import ClientProcessor, Housekeeping
+from broker.consuming.members.groups import INHERIT_S, Departures, GroupMembers, Leases
+from broker.consuming.members.other_filters import OtherFilters
+from broker.consuming.members.prefetch_notices import PrefetchNotices
+from broker.consuming.members.relayed import RelayedDeliveries
 from broker.consuming.pop.acks import AckProcessor
 from broker.consuming.pop.handles import Handles
 from broker.consuming.pop.keys import KeyOrder
@@ -75,18 +66,27 @@ from broker.consuming.pop.peek import PopQueries
 from broker.consuming.pop.requests import PopProcessor
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.server import PopServer
-from broker.consuming.pop.stranded import StrandedRetries
 from broker.consuming.pop.waits import PopWaits
-from broker.consuming.prefetch_notices import PrefetchNotices
-from broker.consuming.pull import PullProcessor, Redirect
-from broker.consuming.redrive import RedriveMarks
-from broker.consuming.relayed import RelayedDeliveries
-from broker.consuming.send_back import SendBackProcessor
-from broker.consuming.starts import Starts
-from broker.consuming.subscriptions import SubscriptionRegistry
-from broker.consuming.surviving_ends import SurvivingEnds
-from broker.consuming.takeovers import Takeovers
-from broker.consuming.unfinished import Unfinished
+from broker.consuming.position.copies import PositionImports
+from broker.consuming.position.cursor import Cursors
+from broker.consuming.position.epochs import Epochs
+from broker.consuming.position.lost_tail import LostTail
+from broker.consuming.position.redrive import RedriveMarks
+from broker.consuming.position.resets import OffsetResets
+from broker.consuming.push.holds import QueueHolds
+from broker.consuming.push.leaderless import Leaderless
+from broker.consuming.push.offsets import OffsetCommits
+from broker.consuming.push.pending_offsets import PendingCollector
+from broker.consuming.push.pull import PullProcessor, Redirect
+from broker.consuming.push.requests import ConsumerProcessor
+from broker.consuming.push.takeovers import Takeovers
+from broker.consuming.retries.deleted import DeletedRetries
+from broker.consuming.retries.expiry import LeaseExpiry
+from broker.consuming.retries.send_back import SendBackProcessor
+from broker.consuming.retries.stranded import StrandedRetries
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
+from broker.consuming.subscriptions.starts import Starts
+from broker.consuming.subscriptions.surviving_ends import SurvivingEnds
 from broker.crashes import Crashes
 from broker.deferred.cron_schedules import CronSchedules
 from broker.deferred.delay import DelayLevels

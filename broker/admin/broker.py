@@ -29,8 +29,8 @@ from broker.cluster.live_config import LiveConfig, check, in_force
 from broker.cluster.registration import create_system_topics, resized_template
 from broker.cluster.wire_forms import data_version
 from broker.config import BrokerConfig, BrokerRole, ConfigError, FlushDiskType, Strategy
-from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.long_poll import HoldTable
+from broker.consuming.members.groups import GroupMembers
 from broker.crashes import Crashes
 from broker.deferred.delay import DelayLevels
 from broker.histogram import Timings

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import trio
 
 from broker.admin.task_metrics import task_families
-from broker.consuming.backlog import Backlog, QueueBacklog
-from broker.consuming.filter_counts import ScanBudget
+from broker.consuming.backlog.filter_counts import ScanBudget
+from broker.consuming.backlog.lag import Backlog, QueueBacklog
 from broker.consuming.jobs.counting import JobCounts
 from broker.consuming.jobs.states import Reader
 from broker.hooks import Component, background_task

@@ -27,8 +27,8 @@ from broker.auth.rights import (
 from broker.cluster import shared_groups
 from broker.cluster.group_settings import check_config, config_ops, deletion_ops
 from broker.cluster.wire_forms import data_version, group_config
-from broker.consuming.consumer_groups import GroupMembers
-from broker.consuming.offset_resets import OffsetResets
+from broker.consuming.members.groups import GroupMembers
+from broker.consuming.position.resets import OffsetResets
 from broker.hooks import Component
 from broker.log.requests import no_such_queue
 from broker.metadata.groups import GroupInfo
@@ -67,8 +67,8 @@ from trimq.wire.signature import unsigned
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
-    from broker.consuming.starts import Starts
-    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.consuming.subscriptions.registry import SubscriptionRegistry
+    from broker.consuming.subscriptions.starts import Starts
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable, Consumer, ProducerMember
     from broker.metadata.state import GroupState

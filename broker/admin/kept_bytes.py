@@ -13,8 +13,8 @@ from typing import Final
 
 import trio
 
-from broker.consuming.subscriptions import SubscriptionRegistry
-from broker.consuming.unfinished import Needed, Unfinished
+from broker.consuming.backlog.unfinished import Needed, Unfinished
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.charging import payer_of_topic
 from broker.metadata.retry_topics import pop_retries

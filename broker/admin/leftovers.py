@@ -15,7 +15,7 @@ import trio
 from broker.auth.rights import INSPECT
 from broker.cluster.idempotency.placement import Placements
 from broker.config import BrokerConfig
-from broker.consuming.backlog import Backlog, Unprocessed
+from broker.consuming.backlog.lag import Backlog, Unprocessed
 from broker.deferred.cron_schedules import cron_schedules_of
 from broker.hooks import Component, on_term_begin
 from broker.log.admission import Admission

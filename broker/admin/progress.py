@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from broker.accounts import TOPIC
 from broker.auth.rights import CONSUME_STATS, INSPECT, see_group, see_progress
 from broker.config import BrokerConfig
-from broker.consuming.backlog import Backlog, QueueBacklog
-from broker.consuming.cursor import Cursors
-from broker.consuming.filter_counts import ScanBudget
-from broker.consuming.offsets import OffsetCommits
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.backlog.filter_counts import ScanBudget
+from broker.consuming.backlog.lag import Backlog, QueueBacklog
+from broker.consuming.position.cursor import Cursors
+from broker.consuming.push.offsets import OffsetCommits
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.hooks import Component
 from broker.metadata.clients import ClientTable
 from broker.metadata.groups import GroupInfo

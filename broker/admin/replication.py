@@ -18,7 +18,7 @@ from typing import Protocol
 from broker.admin.damage import give_up_damage
 from broker.cluster.account_lock import ClusterAccounts
 from broker.config import BrokerConfig
-from broker.consuming.relayed import RelayedDeliveries
+from broker.consuming.members.relayed import RelayedDeliveries
 from broker.hooks import Component
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict

@@ -18,7 +18,7 @@ import msgspec
 from broker.accounts import DELETE, TOPIC
 from broker.auth.rights import CREATE_OR_AUTO_CREATE, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
-from broker.consuming.backlog import Backlog
+from broker.consuming.backlog.lag import Backlog
 from broker.deferred.pending import pending_for
 from broker.directory.messages import TopicChange
 from broker.directory.rules import deleting_attributes, require_one_kind
@@ -74,7 +74,7 @@ from trimq.wire.reasons import Reason
 if TYPE_CHECKING:
     from broker.cluster.registration import Registration
     from broker.config import BrokerConfig
-    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable
     from broker.metadata.state import GroupState

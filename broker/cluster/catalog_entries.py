@@ -18,7 +18,7 @@ from broker.cluster import shared_accounts, shared_groups
 from broker.cluster.group_settings import check_config, copied_settings, settings_ops
 from broker.cluster.wire_forms import group_config, group_scalars
 from broker.config import BrokerConfig
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.log.admission import Admission
 from broker.log.charging import copy_charges, payer_of_group
 from broker.log.requests import Refusals

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from broker.cluster.wire_forms import ATTRIBUTES, group_scalars
-from broker.consuming.subscriptions import check_binding
+from broker.consuming.subscriptions.registry import check_binding
 from broker.log.admission import Admission
 from broker.metadata.groups import PRIORITY_FACTOR, SINCE, settings_of
 from broker.metadata.lite import attribute_error, bound_topic

@@ -21,7 +21,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
-from broker.consuming.other_filters import Contest
+from broker.consuming.members.other_filters import Contest
 from broker.filter.selection import Selection
 from broker.hooks import (
     Component,

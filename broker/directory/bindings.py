@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from broker.cluster.shared_groups import generation_of
-from broker.consuming.subscriptions import check_binding
+from broker.consuming.subscriptions.registry import check_binding
 from broker.directory.copy import Copy
 from broker.directory.reports import OwnParts
 from broker.directory.service import Directory

@@ -16,7 +16,7 @@ from broker.cluster import shared_accounts, shared_groups
 from broker.cluster.catalog_entries import is_tool
 from broker.cluster.live_config import in_force
 from broker.config import BrokerConfig
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.directory.copy import Copy, own_share
 from broker.directory.messages import PAGE_BYTES, PAGE_ITEMS, Report
 from broker.log.admission import Admission

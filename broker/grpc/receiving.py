@@ -29,8 +29,8 @@ import trio
 from msgspec import structs
 
 from broker.config import BrokerConfig
+from broker.consuming.members.relayed import RelayedDeliveries
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
-from broker.consuming.relayed import RelayedDeliveries
 from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of

@@ -23,8 +23,8 @@ from msgspec import structs
 
 from broker.auth.rights import HEARTBEAT, SEND
 from broker.config import BrokerConfig
+from broker.consuming.members.relayed import RelayedDeliveries
 from broker.consuming.pop.waits import PopWaits
-from broker.consuming.relayed import RelayedDeliveries
 from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import trio
 
 from broker.config import BrokerConfig
-from broker.consuming.pull import PullProcessor
+from broker.consuming.push.pull import PullProcessor
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.row_kinds import ITEMS_RELEASED

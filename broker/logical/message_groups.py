@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from broker.config import BrokerConfig
-from broker.consuming.backlog import Backlog
+from broker.consuming.backlog.lag import Backlog
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.send_order import SendOrder

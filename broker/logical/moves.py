@@ -31,9 +31,9 @@ from broker.auth.rights import CREATE_TOPIC
 from broker.cluster import shared_groups
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
-from broker.consuming.backlog import Backlog
-from broker.consuming.consumer_groups import Leases
-from broker.consuming.cursor import Cursors
+from broker.consuming.backlog.lag import Backlog
+from broker.consuming.members.groups import Leases
+from broker.consuming.position.cursor import Cursors
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.handover import MovedInFlight

@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from broker.cluster.other_groups import OtherGroups
-from broker.consuming.lost_tail import LostTail
+from broker.consuming.position.lost_tail import LostTail
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.moves import HandOver, Moves

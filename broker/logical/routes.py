@@ -22,9 +22,9 @@ from msgspec import structs
 
 from broker.accounts import PUB, SUB
 from broker.config import BrokerConfig
-from broker.consuming.consumers import LOCKS_MAX, ConsumerProcessor
-from broker.consuming.holds import QueueHolds, read_request
-from broker.consuming.send_back import SendBackProcessor
+from broker.consuming.push.holds import QueueHolds, read_request
+from broker.consuming.push.requests import LOCKS_MAX, ConsumerProcessor
+from broker.consuming.retries.send_back import SendBackProcessor
 from broker.deferred.transactions import TransactionProcessor
 from broker.log.admission import Admission
 from broker.logical.chain_items import ChainItems

@@ -5,7 +5,7 @@
     RELEASED ── its delay ends ────────────────────┤
     FETCHED ─── timeout: one crash ────────────────┘
 
-An acknowledgement removes the lease in any state. `broker.consuming.cursor` makes all of these changes.
+An acknowledgement removes the lease in any state. `broker.consuming.position.cursor` makes all of these changes.
 
 `LeaseTable` keeps one `Lease` per pop, with a bit for each message. Leases are filed under blocks of 64 offsets, so a
 lookup or an acknowledgement costs the same however many messages are in flight.

@@ -116,7 +116,7 @@ REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
 """The ascending offsets of the dead letters that were redriven individually. Some may be below the committed offset."""
 
 SENT_BACK: Final = RowKind[tuple[int, int], int]("sent back", (Part.GROUP, Part.NUMBER), NUMBER)
-"""The log times of a consumer group's recent send-backs, by request id (`consuming/send_back.py`)."""
+"""The log times of a consumer group's recent send-backs, by request id (`consuming/retries/send_back.py`)."""
 
 LAST_RESET: Final = RowKind[tuple[int, int], tuple[int, dict[int, int]]](
     "last reset", (Part.GROUP, Part.TOPIC), packed(tuple[int, dict[int, int]])
@@ -135,7 +135,7 @@ LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
 """Below level 7, the failed attempts of a lite topic's unfinished message, by consumer group, queue and offset."""
 
 MEMBER_SILENCE: Final = RowKind[tuple[int, str], int]("member silence", (Part.GROUP, Part.TEXT), NUMBER)
-"""By client id, the milliseconds for which leaders have waited for a member's heartbeat (`consuming/silence.py`)."""
+"""By client id, the milliseconds for which leaders have waited for a member's heartbeat (`consuming/members/silence.py`)."""
 LOCK_SILENCE: Final = RowKind[tuple[int, str], int]("lock silence", (Part.GROUP, Part.TEXT), NUMBER)
 """The same for a lock request from an owner of queue locks."""
 LITE_SILENCE: Final = RowKind[tuple[int, str], int]("lite silence", (Part.GROUP, Part.TEXT), NUMBER)

@@ -87,7 +87,7 @@ class Topic:
     """The idle time after which a lite topic expires. 0 means never."""
     limits: RetentionLimits
     is_kept: bool
-    """Whether its messages are kept until done (`broker.consuming.unfinished`)."""
+    """Whether its messages are kept until done (`broker.consuming.backlog.unfinished`)."""
     read_count: int
     """The number of readable queues, as clients number them."""
     write_count: int

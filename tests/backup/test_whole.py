@@ -16,7 +16,7 @@ from msgspec import structs
 
 import trimq.blocking
 from broker.config import BrokerConfig
-from broker.consuming.pull import PullProcessor
+from broker.consuming.push.pull import PullProcessor
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
 from broker.server.request import Refused

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.consuming.lite import members
-from broker.consuming.patterns import PatternMatches
+from broker.consuming.subscriptions.patterns import PatternMatches
 from broker.deferred import cron_schedules
 from broker.metadata.ops import TopicPut
 from broker.metadata.overlay import Stamp
@@ -185,7 +185,7 @@ async def test_a_pattern_follows_the_topics_without_scanning_them() -> None:
         notify()
     assert await matching("*99-*") == [199, 299, 399, 499, 500]
     checked.clear()
-    with patch("broker.consuming.patterns.fnmatchcase", side_effect=fnmatchcase) as compared:
+    with patch("broker.consuming.subscriptions.patterns.fnmatchcase", side_effect=fnmatchcase) as compared:
         assert await matching("t7-*") == [7]
     assert compared.call_count == 2
 

@@ -12,10 +12,10 @@ import trio
 from trio.testing import MockClock
 
 from broker.admin import http_status
-from broker.consuming.clients import SUBSCRIPTIONS_MAX
 from broker.consuming.long_poll import PER_LINK_MAX, HeldPull, HoldTable
+from broker.consuming.members.clients import SUBSCRIPTIONS_MAX
 from broker.consuming.pop import waits
-from broker.consuming.pull import PullProcessor
+from broker.consuming.push.pull import PullProcessor
 from broker.filter.sql import LENGTH_MAX
 from broker.log import batch
 from broker.process import open_broker

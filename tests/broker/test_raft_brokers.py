@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.leaderless import Leaderless
+from broker.consuming.push.leaderless import Leaderless
 from tests.broker.machines import open_cluster, until
 from tests.broker.support import drained, messages, open_user
 from trimq.message.ids import host_text

@@ -588,7 +588,7 @@ async def test_any_number_of_dead_jobs_is_retried_oldest_first(cluster, mq):
             await bill.send("die")
         await trio.sleep(5)
         broken.clear()
-        with patch.multiple("broker.consuming.redrive", MARKS_MAX=2, FOLDED_MIN=2):
+        with patch.multiple("broker.consuming.position.redrive", MARKS_MAX=2, FOLDED_MIN=2):
             assert (await cluster.command("job", "retry", "bill", "--all", "dead", "--yes")).ok
         await trio.sleep(5)
     assert list((await states(mq)).values()) == ["done"] * 6

@@ -5,7 +5,7 @@ import copy
 import pytest
 import trio
 
-from broker.consuming.pull import PullProcessor
+from broker.consuming.push.pull import PullProcessor
 from tests.client.helpers.workers import Worker, Workers, fill
 from trimq import Received
 from trimq.sim import SimSettings, Simulation, run_simulation

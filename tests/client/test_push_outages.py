@@ -6,7 +6,7 @@ from math import inf
 import pytest
 import trio
 
-from broker.consuming import send_back
+from broker.consuming.retries import send_back
 from broker.metadata.row_kinds import SENT_BACK
 from tests.client.helpers.jobs import ADMIN, ONE, letters
 from tests.client.helpers.workers import Workers, fill

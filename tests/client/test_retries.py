@@ -160,7 +160,10 @@ async def test_a_redrive_sends_no_letter_that_it_cannot_mark(sim, first_fails):
         async with consume(mq, "ordered pop") as consumer:
             await take(consumer, 10, trimq.DeadLetter())
         first, *others = await letters_of(mq)
-        with patch("broker.consuming.redrive.MARKS_MAX", 8), patch("trimq.admin.dead_letters.REDRIVE_MARKS_MAX", 7):
+        with (
+            patch("broker.consuming.position.redrive.MARKS_MAX", 8),
+            patch("trimq.admin.dead_letters.REDRIVE_MARKS_MAX", 7),
+        ):
             async with mq.admin.dead_letters("g") as letters:
                 with pytest.raises(BrokerError, match="can be redriven individually"):
                     [done async for done in letters.redrive(None if first_fails else others, edit=edit, mark=True)]

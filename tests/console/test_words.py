@@ -14,7 +14,7 @@ import click
 import pytest
 
 import trimq.console
-from broker.consuming.consumer_groups import GroupMembers
+from broker.consuming.members.groups import GroupMembers
 from tests.console import settings
 from trimq.admin import consumer_checks, doctor, findings, group_checks, machine_checks, task_checks
 from trimq.cli import main

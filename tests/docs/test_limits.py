@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from broker.config import BrokerConfig
-from broker.consuming import clients, long_poll
-from broker.consuming.consumers import LOCKS_MAX
+from broker.consuming import long_poll
 from broker.consuming.lite.members import PER_CONNECTION_MAX
 from broker.consuming.lite.requests import NAMES_MAX
+from broker.consuming.members import clients
 from broker.consuming.pop import waits
 from broker.consuming.pop.acks import ACKS_MAX
+from broker.consuming.push.requests import LOCKS_MAX
 from broker.filter import sql
 from broker.grpc.messages import DELIVERED_MAX_BYTES, GROUP_BYTES_MAX, USER_PROPERTIES_MAX
 from broker.grpc.receiving import RESPONSE_BYTES

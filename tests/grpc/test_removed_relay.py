@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from broker.consuming.relayed import PAUSE_S
+from broker.consuming.members.relayed import PAUSE_S
 from namesrv.config import NamesrvConfig
 from tests.spec.deployment import Deployment, Setup
 from tests.spec.grpc_calls import GrpcCaller

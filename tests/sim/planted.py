@@ -23,7 +23,7 @@ import broker.store.recovery
 import trimq.client.in_flight
 import trimq.client.queue_reader
 from broker.consuming.pop.selector import PopSelector
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.log.batch import PendingBatches
 from broker.log.leader_term import LeaderTerm
 from broker.log.leader_view import LeaderView

@@ -10,8 +10,8 @@ from unittest.mock import patch
 from zlib import crc32
 
 from broker.cluster.catalog_entries import Catalog
-from broker.consuming.cursor import Cursor
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.position.cursor import Cursor
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.metadata import retry_topics
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline

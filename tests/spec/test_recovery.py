@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from broker.config import Peer
-from broker.consuming.lost_tail import RETURN_S
+from broker.consuming.position.lost_tail import RETURN_S
 from broker.stopped_stores import listening, open_stopped, read_only
 from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
@@ -45,8 +45,8 @@ def test_random_disasters(seed):
 @pytest.mark.long
 def test_the_disasters_notice_consumers_that_are_not_sent_back():
     with (
-        patch("broker.consuming.lost_tail.LostTail._send_back"),
-        patch("broker.consuming.epochs.Epochs._first_ops", return_value=[]),
+        patch("broker.consuming.position.lost_tail.LostTail._send_back"),
+        patch("broker.consuming.position.epochs.Epochs._first_ops", return_value=[]),
     ):
         assert "subscribe skipped" in explore(21, Counter())
 
@@ -626,7 +626,7 @@ async def test_a_restore_reports_a_commit_that_an_older_broker_ignores(sim, capl
         queue = (await mq.send("t", "x")).queue
         await reader.commit({queue: 0})
         await mq.admin.reset("g", "t", queue=queue, to=1)
-        with patch("broker.consuming.offsets.OffsetCommits._replaces_reset", return_value=False):
+        with patch("broker.consuming.push.offsets.OffsetCommits._replaces_reset", return_value=False):
             await set_offsets(mq, {("g", queue): 0}, lambda *_: True)
             assert f"the offset of g in {queue} is still 1" in caplog.text
             await trio.sleep(60)
@@ -675,7 +675,7 @@ async def test_a_recovery_ends_maintenance(sim):
 
 @in_cluster
 async def test_a_group_that_is_new_long_after_a_recovery_starts_at_the_end(sim):
-    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.lost_tail.RETURN_S", 5):
+    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.position.lost_tail.RETURN_S", 5):
         async with sim.client() as mq:
             survivor = await outdated_store(sim, mq)
             await lose_three_messages(sim, mq, survivor)

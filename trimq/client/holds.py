@@ -2,7 +2,7 @@
 
 The consumer takes a queue before it reads it, and is told what earlier owners have finished. It stores its own progress
 with every commit, and releases the queue with the last one. A reset takes effect when the hold reports it, so it does
-so once, however often the consumer is told. `broker.consuming.hold_rules` has the broker's side.
+so once, however often the consumer is told. `broker.consuming.position.hold_rules` has the broker's side.
 
 Where queues cannot be held, offsets are committed as RocketMQ's clients do it. That is so on RocketMQ's brokers, below
 feature level 7, and while a master is down. The consumer acquires the hold as soon as that becomes possible.

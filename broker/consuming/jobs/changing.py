@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from broker.consuming.change import Change
 from broker.consuming.jobs.finding import Finder, Job, Wanted
 from broker.consuming.jobs.notes import Cancellation, Note, Notes
 from broker.consuming.jobs.states import Copy, Judge, Reader
-from broker.consuming.redrive import marking
+from broker.consuming.position.change import Change
+from broker.consuming.position.redrive import marking
 from broker.deferred.delay import DELAY_TOPIC
 from broker.log.requests import Refused
 from broker.metadata.lite import bound_topic
@@ -21,7 +21,7 @@ from trimq.wire.body.jobs import UNFINISHED, JobRow, JobState
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
-    from broker.consuming.cursor import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.log.admission import Admission
     from broker.topics.resolver import Queues
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.consuming.jobs.states import Reader, behind
-from broker.consuming.redrive import closed_letters
+from broker.consuming.position.redrive import closed_letters
 from broker.slices import Sliced
 from trimq.message import names, properties
 from trimq.message.record import Record
@@ -15,13 +15,13 @@ from trimq.wire.body.jobs import TaskRow
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP
 
 if TYPE_CHECKING:
-    from broker.consuming.backlog import Backlog
-    from broker.consuming.consumer_groups import GroupMembers
-    from broker.consuming.cursor import Cursors
-    from broker.consuming.delayed import DelayedMessages
-    from broker.consuming.filter_counts import ScanBudget
+    from broker.consuming.backlog.delayed import DelayedMessages
+    from broker.consuming.backlog.filter_counts import ScanBudget
+    from broker.consuming.backlog.lag import Backlog
     from broker.consuming.jobs.finding import Finder
-    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.consuming.members.groups import GroupMembers
+    from broker.consuming.position.cursor import Cursors
+    from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.metadata.state import GroupState
     from broker.server.statistics import Statistics
     from broker.topics.resolver import Queues

@@ -20,7 +20,7 @@ import trio
 from broker.consuming.jobs.finding import Finder, Job
 from broker.consuming.jobs.notes import Notes, record_at
 from broker.consuming.jobs.states import Copy, Judge, Reader, behind
-from broker.consuming.redrive import closed_letters
+from broker.consuming.position.redrive import closed_letters
 from broker.deferred.delay_routing import due_of
 from broker.metadata.leases import LeaseState
 from broker.metadata.skips import gaps
@@ -28,8 +28,8 @@ from trimq.message import names
 from trimq.wire.body.jobs import UNFINISHED, JobState
 
 if TYPE_CHECKING:
-    from broker.consuming.cursor import Cursor
-    from broker.consuming.delayed import DelayedMessages
+    from broker.consuming.backlog.delayed import DelayedMessages
+    from broker.consuming.position.cursor import Cursor
     from broker.metadata.state import GroupState
     from broker.store.message_store import MessageStore
     from broker.topics.queue import Queue

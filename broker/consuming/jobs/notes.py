@@ -21,8 +21,8 @@ from trimq.message.record import Record, unpack_record
 from trimq.wire.body.jobs import FailureRow
 
 if TYPE_CHECKING:
-    from broker.consuming.change import Change
-    from broker.consuming.cursor import Cursors
+    from broker.consuming.position.change import Change
+    from broker.consuming.position.cursor import Cursors
     from broker.log.admission import Admission
     from broker.log.requests import Response
     from broker.store.message_store import MessageStore

@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 
 from broker.accounts import GROUP, PUB, SUB, TOPIC
 from broker.auth.rights import CONSUME, LOGIN, SEE_TOPIC
-from broker.consuming.delayed import DelayedMessages
+from broker.consuming.backlog.delayed import DelayedMessages
 from broker.consuming.jobs.changing import JobChanges
 from broker.consuming.jobs.counting import JobCounts
 from broker.consuming.jobs.finding import Finder, Job, Wanted
@@ -42,12 +42,12 @@ from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
-    from broker.consuming.backlog import Backlog
-    from broker.consuming.consumer_groups import GroupMembers
-    from broker.consuming.cursor import Cursors
+    from broker.consuming.backlog.lag import Backlog
     from broker.consuming.jobs.notes import Notes
     from broker.consuming.jobs.workers import Workers
-    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.consuming.members.groups import GroupMembers
+    from broker.consuming.position.cursor import Cursors
+    from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.peers import Peers
     from broker.replication.replicator import RaftReplicator

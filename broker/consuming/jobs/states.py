@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.consuming.other_filters import filters_of
-from broker.consuming.redrive import closed_letters
+from broker.consuming.members.other_filters import filters_of
+from broker.consuming.position.redrive import closed_letters
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import due_of
 from broker.filter.selection import FilterCache, accepts, expiry_ms
@@ -25,8 +25,8 @@ from trimq.wire.body.jobs import JobRow, JobState
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
-    from broker.consuming.cursor import Cursor, Cursors
     from broker.consuming.jobs.workers import Workers
+    from broker.consuming.position.cursor import Cursor, Cursors
     from broker.metadata.tables import Tables
     from broker.store.queue_index import QueueIndex
     from broker.topics.queue import Queue

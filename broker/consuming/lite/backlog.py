@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 
-from broker.consuming.change import Change
-from broker.consuming.cursor import Cursors, LeaseOf
 from broker.consuming.lite.unreadable import Unreadable, name_hash
+from broker.consuming.position.change import Change
+from broker.consuming.position.cursor import Cursors, LeaseOf
 from broker.log.requests import Refused
 from broker.metadata import lite
 from broker.metadata.leases import Lease

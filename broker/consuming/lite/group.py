@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 import trio
 
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import (
     OPS_MAX,
     READ_ERRORS,
@@ -33,6 +32,7 @@ from broker.consuming.lite.proposals import RecentProposals
 from broker.consuming.lite.selector import LiteSelector
 from broker.consuming.pop.subscription import PopWait, Subscription
 from broker.consuming.pop.waits import PopWaking
+from broker.consuming.position.cursor import Cursors
 from broker.index import Index
 from broker.log.admission import Admission
 from broker.log.charging import current_payer

@@ -2,7 +2,7 @@
 
 Subscriptions are stored in the log so that a new leader can deliver immediately, since RocketMQ's clients resend theirs
 only every 30 s. The time of a client's last request is kept only in the leader's memory, but the silence of
-clients that a leader inherits is logged (`broker.consuming.silence`).
+clients that a leader inherits is logged (`broker.consuming.members.silence`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
-from broker.consuming.silence import Silence
+from broker.consuming.members.silence import Silence
 from broker.log.admission import Admission
 from broker.log.charging import lacks_room, lite_charges
 from broker.log.requests import Refused

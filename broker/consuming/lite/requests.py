@@ -16,7 +16,6 @@ from msgspec import structs
 
 from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import AGAIN_S, LiteGroup, LiteTerm
@@ -25,7 +24,8 @@ from broker.consuming.lite.reach import reach_fields
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.subscriptions import SubscriptionRegistry, Usage, check_binding
+from broker.consuming.position.cursor import Cursors
+from broker.consuming.subscriptions.registry import SubscriptionRegistry, Usage, check_binding
 from broker.filter.selection import ALL
 from broker.hooks import Component, leader_task, on_queues_changed
 from broker.log.admission import Admission

@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from broker.auth.rights import ACK, CONSUME_ALL
-from broker.consuming.change import Change
-from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.jobs.notes import Note, Notes
 from broker.consuming.jobs.workers import Workers, worker_of
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
 from broker.consuming.pop.handles import Handles, no_longer_valid
+from broker.consuming.position.change import Change
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.hooks import Component
 from broker.log.requests import Response
 from broker.metadata.retry_topics import subscribed_topic

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from broker.consuming.cursor import Cursor, Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.hooks import Component, on_term_end
 from broker.log.requests import Refused
 from broker.metadata.pop import Place

@@ -6,9 +6,9 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 
-from broker.consuming.change import Change
-from broker.consuming.cursor import Cursor
 from broker.consuming.pop.keys import KeyChains
+from broker.consuming.position.change import Change
+from broker.consuming.position.cursor import Cursor
 from broker.metadata.leases import Lease
 from broker.metadata.skips import gaps, runs
 from broker.server.request import Refused

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from broker.auth.rights import CONSUME, see_progress
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Cursors
 from broker.consuming.pop.checks import COUNT_MAX, check_permissions, check_wait, topic_of
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import PopWaits
+from broker.consuming.position.cursor import Cursors
 from broker.filter.selection import ALL
 from broker.hooks import Component
 from broker.log.admission import Admission

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
-from broker.consuming.cursor import Cursors
 from broker.consuming.pop.checks import check_amount, check_permissions, check_wait
 from broker.consuming.pop.responses import TYPES
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.pull import check_type, parse_failed
-from broker.consuming.subscriptions import SubscriptionRegistry, Usage
+from broker.consuming.position.cursor import Cursors
+from broker.consuming.subscriptions.filter_checks import check_type, parse_failed
+from broker.consuming.subscriptions.registry import SubscriptionRegistry, Usage
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection
 from broker.hooks import Component
 from broker.log.admission import Admission

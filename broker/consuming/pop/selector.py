@@ -23,16 +23,16 @@ from itertools import islice, takewhile
 import trio
 
 from broker.config import BrokerConfig
-from broker.consuming.change import Change
-from broker.consuming.consumer_groups import RECONNECT_S, GroupMembers
-from broker.consuming.cursor import Cursor, Cursors
-from broker.consuming.other_filters import Claim, OtherFilters
+from broker.consuming.members.groups import RECONNECT_S, GroupMembers
+from broker.consuming.members.other_filters import Claim, OtherFilters
 from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
 from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, KeysUnknown, key_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
-from broker.consuming.starts import Starts, StartUnknown
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.position.change import Change
+from broker.consuming.position.cursor import Cursor, Cursors
+from broker.consuming.subscriptions.registry import SubscriptionRegistry
+from broker.consuming.subscriptions.starts import Starts, StartUnknown
 from broker.filter.selection import ALL, Selection
 from broker.hooks import Component
 from broker.index import Index

@@ -16,14 +16,14 @@ import trio
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
-from broker.consuming.change import Change
-from broker.consuming.cursor import Cursors
 from broker.consuming.jobs.workers import Workers
 from broker.consuming.pop.checks import check_permissions
 from broker.consuming.pop.parts import Fetch, Gathered
 from broker.consuming.pop.responses import TYPES, PopResponses
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import SLICE, PopWaits, PopWaking
+from broker.consuming.position.change import Change
+from broker.consuming.position.cursor import Cursors
 from broker.hooks import Component, background_task, on_accounts_changed
 from broker.log.admission import Admission
 from broker.log.requests import Response, leader_ext

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.assignment import _Queue, allocate_for_pop
+from broker.consuming.members.assignment import _Queue, allocate_for_pop
 from tests.broker.helpers.assignment import assigned
 from tests.broker.helpers.pop import create
 from tests.broker.helpers.registration import NAMESRV, name_server

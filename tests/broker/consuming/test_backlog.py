@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming import filter_counts
+from broker.consuming.backlog import filter_counts
 from tests.broker.helpers.cron_schedules import CALM
 from tests.broker.helpers.pop import create
 from tests.broker.helpers.wildcards import bodies

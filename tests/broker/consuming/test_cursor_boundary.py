@@ -21,6 +21,6 @@ def uses(path):
 def test_only_the_cursor_builds_lease_ops_or_reads_leases():
     users = {str(path.relative_to(ROOT)) for path in ROOT.rglob("*.py") if any(uses(path))}
     assert {name for name in users if not name.startswith("metadata/")} == {
-        "consuming/cursor.py",
-        "consuming/change.py",
+        "consuming/position/cursor.py",
+        "consuming/position/change.py",
     }

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from broker.consuming.pending_offsets import CHUNK_ROWS, COLLECT_S, REQUEST, ROWS, PendingCollector
+from broker.consuming.push.pending_offsets import CHUNK_ROWS, COLLECT_S, REQUEST, ROWS, PendingCollector
 from broker.metadata.ops import key_of
 from broker.replication.base import NO_LEADER, KnownLeader, NotLeading, ReplicaRole, Replicas, Replicator, RoleEvent
 from broker.replication.forwarding import Forwarder

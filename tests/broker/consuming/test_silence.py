@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.consumer_groups import INHERIT_S, Leases
 from broker.consuming.lite import members
-from broker.consuming.silence import STEP_S
+from broker.consuming.members.groups import INHERIT_S, Leases
+from broker.consuming.members.silence import STEP_S
 from broker.metadata.locks import GONE_S, LEASE_S
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import LOCK_SILENCE

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.config import Strategy
-from broker.consuming.pull import PullProcessor
+from broker.consuming.push.pull import PullProcessor
 from broker.server.request import TypedRequest
 from tests.broker.machines import NAMESRV, in_sync, open_master_slave, until
 from tests.broker.support import LoopClock, World, open_user

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from broker.consuming.expiry import LeaseExpiry
+from broker.consuming.retries.expiry import LeaseExpiry
 from broker.deferred import delay, delay_routing, timer
 from broker.deferred.transactions import GIVEN_UP_TOPIC, TransactionChecks
 from broker.log.requests import illegal

@@ -13,8 +13,8 @@ import trio
 import broker.deferred.delay
 import broker.filter.selection
 import broker.logical.moves
-from broker.consuming.offset_resets import OffsetResets
-from broker.consuming.send_back import SendBackProcessor
+from broker.consuming.position.resets import OffsetResets
+from broker.consuming.retries.send_back import SendBackProcessor
 from broker.deferred.delay import DelayLevels
 from broker.deferred.timer import TimerProcessor
 from broker.deferred.transactions import TransactionChecks, TransactionProcessor

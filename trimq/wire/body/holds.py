@@ -1,6 +1,6 @@
 """Bodies of HOLD_QUEUES (9094), by which trimq's push consumers take, keep and release queues.
 
-`broker.consuming.hold_rules` has the rules. Every change is safe to repeat.
+`broker.consuming.position.hold_rules` has the rules. Every change is safe to repeat.
 """
 
 from __future__ import annotations

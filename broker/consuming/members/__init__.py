@@ -1,0 +1,1 @@
+"""The clients in a consumer group: their heartbeats, filters, queue locks and assignments."""

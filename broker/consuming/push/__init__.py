@@ -1,0 +1,1 @@
+"""Consumers that pull queues and commit offsets, as push consumers do."""

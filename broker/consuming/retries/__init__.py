@@ -1,0 +1,1 @@
+"""What becomes of a message that has failed: a retry or a dead letter."""

@@ -1,0 +1,1 @@
+"""What a consumer group reads, and where it starts."""
