@@ -6,7 +6,7 @@ class TimerService(Component):
     async def run_term(self) -> None: ...
 ```
 
-`broker.wiring` constructs the components and collects the methods of each hook, so there is no list to maintain.
+`broker.wiring` collects the methods of each hook from the components, so there is no list to maintain.
 Request handlers are declared the same way (`broker.server.routes`).
 """
 

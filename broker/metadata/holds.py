@@ -1,7 +1,7 @@
 """Holds: for each consumer group and queue, which of trimq's push consumers reads it, and how far it has come.
 
 A hold outlives its holder, so that the next one repeats no finished message and knows of earlier crashes.
-`broker.consuming.position.hold_rules` changes it at a consumer's request, and a reset clears its progress in the same op.
+`broker.consuming.position.hold_rules` changes it at a consumer's request. A reset clears its progress in the same op.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The filters of a consumer group's members, stored for as long as they differ (`broker.consuming.members.other_filters`)."""
+"""The filters of a consumer group's members, stored for as long as they differ."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
 """Below level 7, the failed attempts of a lite topic's unfinished message, by consumer group, queue and offset."""
 
 MEMBER_SILENCE: Final = RowKind[tuple[int, str], int]("member silence", (Part.GROUP, Part.TEXT), NUMBER)
-"""By client id, the milliseconds for which leaders have waited for a member's heartbeat (`consuming/members/silence.py`)."""
+"""By client id, the milliseconds for which leaders have waited for a member's heartbeat (`members/silence.py`)."""
 LOCK_SILENCE: Final = RowKind[tuple[int, str], int]("lock silence", (Part.GROUP, Part.TEXT), NUMBER)
 """The same for a lock request from an owner of queue locks."""
 LITE_SILENCE: Final = RowKind[tuple[int, str], int]("lite silence", (Part.GROUP, Part.TEXT), NUMBER)

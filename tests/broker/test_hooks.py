@@ -7,9 +7,9 @@ import inspect
 import pytest
 
 from broker import hooks
+from broker.context import Context
 from broker.server.routes import make_routes, route
 from broker.server.worker_pool import WorkerPools
-from broker.wiring import Wiring
 from tests.broker.routes import component_classes
 from tests.broker.support import open_local
 from trimq.wire.codes import RequestCode
@@ -43,8 +43,8 @@ def test_a_request_code_has_one_handler():
 
 @pytest.mark.trio
 async def test_every_class_that_declares_something_is_added_once(monkeypatch, autojump_clock):
-    added, add = [], Wiring._add
-    monkeypatch.setattr(Wiring, "_add", lambda self, component: added.append(component) or add(self, component))
+    added, add = [], Context.add
+    monkeypatch.setattr(Context, "add", lambda self, component: added.append(component) or add(self, component))
     async with open_local():
         pass
     declaring = {each for each in component_classes() if each.markers and not inspect.isabstract(each)}

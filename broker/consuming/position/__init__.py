@@ -1,1 +1,1 @@
-"""Where a consumer group stands in a queue: its offset, leases and hold, and how they are reset, copied and recovered."""
+"""Where a consumer group stands in a queue: its offset, leases and hold, and their resets, copies and recovery."""

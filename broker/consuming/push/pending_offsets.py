@@ -1,6 +1,6 @@
 """Collects the offsets that followers accepted without a leader, before a new leader serves offset queries.
 
-A replica without a leader keeps offset updates as provisional (`consuming/push/leaderless.py`), and sends them to the next
+A replica without a leader keeps offset updates as provisional (`leaderless.py`), and sends them to the next
 leader as soon as it learns of one. That may be just after the leader has served its first offset query from applied
 state alone, and a consumer that starts at that moment would receive messages that another has already finished. So a
 new ready leader requests the provisional offsets from every reachable replica, commits them like any other update, and
