@@ -206,6 +206,8 @@ class Consumer:
     login: Login | None = None
     task: str = ""
     """The function whose jobs it runs, if it is a worker of an `App`."""
+    is_stopped: bool = False
+    """Whether it pops no more, and only finishes the messages that it has."""
     declared: bool = True
     """False while its heartbeats on this connection have all omitted the subscriptions, which are then unknown."""
     _wanted: dict[str, tuple[str, str]] | None = field(default=None, repr=False, compare=False)

@@ -82,3 +82,32 @@ def test_what_only_one_member_accepts_is_owed_until_it_has_run(event, mode):
 
     scenario()
     assert sorted(finished, key=int) == [str(number) for number in range(12)]
+
+
+@in_cluster(groups=1)
+async def test_nothing_waits_for_a_stopped_pop_member_or_stops_a_tool(cluster, mq):
+    narrow, wide = FILTERS["tags"]
+    got = []
+
+    async def take(message):
+        got.append(message.text)
+
+    await mq.admin.create_topic("t", queues=1)
+    async with (
+        cluster.connect() as other,
+        cluster.connect() as tool,
+        running(mq, "pop", take, filter=wide) as old,
+        running(other, "pop", take, filter=narrow),
+        tool.pull(group="g") as reader,
+    ):
+        await trio.sleep(5)
+        await mq.send("t", "taken", tag="refunded")
+        queue = (await mq.send("t", "unwanted", tag="viewed")).queue
+        assert len((await reader.read(queue, 0, filter=Tag("viewed"))).messages) == 1
+        await trio.sleep(5)
+        old.stop()
+        await trio.sleep(2)
+        for tag in "refunded", "paid":
+            await mq.send("t", tag, tag=tag)
+        await trio.sleep(5)
+        assert got == ["taken", "paid"]

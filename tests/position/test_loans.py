@@ -150,3 +150,14 @@ async def test_a_reset_ends_the_loans(cluster, mq):
         await trio.sleep(5)
         assert team.runs == Counter(texts * 2)
         nursery.cancel_scope.cancel()
+
+
+@in_cluster(groups=1)
+async def test_the_last_member_commits_what_it_has_finished_after_its_stop(cluster, mq):
+    async with trio.open_nursery() as nursery:
+        team = Team(cluster, mq, nursery)
+        await team.join()
+        await team.send("done", "quick")
+        await team.stop(0)
+    async with mq.pull(group="g") as reader:
+        assert {await reader.committed(queue) for queue in await reader.queues("t")} == {2}

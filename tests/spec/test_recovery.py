@@ -4,6 +4,7 @@ import json
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -414,8 +415,15 @@ async def lose_three_messages(sim, mq, survivor):
 @pytest.mark.parametrize(
     ("sent", "then"), [(2, ""), (8, ""), (8, "clock leap"), (8, "recovery"), (8, "clock leap, recovery")]
 )
-@in_cluster
-async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mode, sent, then):
+@pytest.mark.parametrize("level", [6, 8])
+def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(level, mode, sent, then):
+    settings = SimSettings(**SETTINGS | {"broker": SETTINGS["broker"] | {"max_feature_level": level}})
+    run_simulation(
+        partial(lose_a_subscription, level=level, mode=mode, sent=sent, then=then), seed=0, settings=settings
+    )
+
+
+async def lose_a_subscription(sim, level, mode, sent, then):
     received = []
 
     async def handle(message):
@@ -438,8 +446,8 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
             await trio.sleep(3)
             if "clock leap" in then:
                 survivor.clock.jump_ms = 3_600_000
-            for _ in range(sent):
-                await mq.send("jobs", "new")
+            for number in range(sent):
+                await mq.send("jobs", f"new {number}")
             if "recovery" in then:
                 await trio.sleep(1)
                 await survivor.kill()
@@ -449,7 +457,8 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
             sim.net.heal()
             await trio.sleep(90)
             nursery.cancel_scope.cancel()
-    assert received[3:] == ["new"] * sent
+    later = received[3:] if level >= 7 else set(received[3:])  # without epochs, a jump may be noticed after a read
+    assert sorted(later) == [f"new {number}" for number in range(sent)]
 
 
 @pytest.mark.parametrize("mode", ["subscribe", "pop"])
@@ -605,7 +614,7 @@ async def test_nor_does_one_whose_group_is_deleted_with_its_offsets_kept(sim, de
 
 
 @in_cluster
-async def test_the_kept_offsets_of_a_pop_group_are_not_fenced(sim):
+async def test_the_kept_offsets_of_a_pop_group_are_not_fenced_for_good(sim):
     async with sim.client() as mq, mq.pull(group="g") as reader:
         await mq.admin.create_topic("work", queues=1)
         async with mq.pop("work", group="g", start=Start.FIRST) as jobs:

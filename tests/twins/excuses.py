@@ -309,8 +309,10 @@ def deleted_with_its_topic(case: Case) -> bool:
 def subscription_ended_with_its_topic(case: Case) -> bool:
     entry, program = case.difference.entry, case.program
     is_task = any(each.is_task and program.topic(n) == entry.topic for n, each in enumerate(program.services))
-    was_deleted = bool(case.preceded_by(events.DeleteTopic))
-    return case.subject == "the lag" and entry.value.startswith("0,") and was_deleted and not is_task
+    runs = [run for run in case.journal.runs if run.job.topic == entry.topic and run.start < entry.start]
+    deletions = case.preceded_by(events.DeleteTopic)
+    is_unread = any(all(run.job.stored <= each.end for run in runs) for each in deletions)
+    return case.subject == "the lag" and entry.value.startswith("0,") and is_unread and not is_task
 
 
 @excuse(("overtaken",), "guarantees.md", "There is no order between queues")

@@ -1,6 +1,6 @@
 """Detection of consumer group members that subscribe differently, or run different tasks.
 
-Such a group loses messages, because each member applies its own filter to its share of them. Brokers report the
+Such a group delays or loses messages, because each member filters only its share of them. Brokers report the
 conflict in their heartbeat responses. The client logs a warning, or with `strict_filter` does not join.
 """
 

@@ -6,6 +6,7 @@ reports each as finished, or gives it back. A loan that is not renewed ends, and
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -20,6 +21,8 @@ from trimq.errors import TrimqError
 from trimq.wire.body.holds import LOAN_S, QueueProgress, union
 
 __all__ = ["Loan", "Loans"]
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -77,6 +80,9 @@ class Loans:
         with anyio.move_on_after(LOAN_S):
             while not await self._report(loan):  # noqa: ASYNC110
                 await anyio.sleep(RETRY_S)
+            return
+        facts = {"queue": str(loan.lease.reader.queue), "offsets": loan.offsets}
+        log.warning("cannot report on the messages of a released queue, so they may run again", extra=facts)
 
     async def _report(self, loan: Loan) -> bool:
         if loan not in self._open:

@@ -17,6 +17,7 @@ from typing import TypeVar
 import anyio
 import anyio.abc
 import anyio.lowlevel
+from msgspec import structs
 
 from trimq.client.admin_requests import AdminRequests
 from trimq.client.connection import Instance
@@ -464,6 +465,9 @@ class PopConsumer:
         self._engine.stop()
         self._leases.withdraw()
         self._pollers.stop()
+        if not self._described.stopped and any(each.expression != "*" for each in self._topics.values()):
+            self._described = structs.replace(self._described, stopped=True)
+            self._instance.heartbeat_soon()
 
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages. Only once."""

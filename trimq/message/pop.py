@@ -35,7 +35,6 @@ __all__ = [
     "parse_counts",
     "parse_offsets",
     "parse_starts",
-    "pop_retry_topic",
     "real_topic",
     "retry_flag",
 ]
@@ -59,11 +58,6 @@ QueueKey = tuple[int, int]
 """A retry flag and a queue id."""
 
 
-def pop_retry_topic(topic: str, group: str) -> str:
-    """Return the topic that a pop consumer names to acknowledge a retry, stored in `retry_topic(group, topic)`."""
-    return legacy_retry_topic(group, topic)
-
-
 def retry_flag(topic: str) -> int:
     """Return the retry flag that represents the topic in a handle."""
     if not is_retry(topic):
@@ -76,7 +70,7 @@ def real_topic(topic: str, group: str, flag: int) -> str:
     if flag == NORMAL:
         return topic
     if flag == RETRY:
-        return pop_retry_topic(topic, group)
+        return legacy_retry_topic(group, topic)
     if flag == RETRY_V2:
         return retry_topic(group, topic)
     if flag == GROUP_RETRY:

@@ -255,6 +255,7 @@ class ClientProcessor(Component):
             subscriptions=subscriptions,
             seen=trio.current_time(),
             task=consumer.task or "",
+            is_stopped=consumer.stopped is True,
             declared=bool(subscriptions) or not data.withoutSub,
         )
 

@@ -92,10 +92,18 @@ class OtherFilters(Component):
 
     def contest(self, group: str, topic: str, link: ReplyTo, own: Selection) -> Contest | None:
         """Return None unless the group's members share messages, and some accept what this read's filter drops."""
-        if own is ALL or not (in_use := self._in_use(group, topic)):
+        if own is ALL or not (in_use := self._in_use(group, topic)) or not self._is_member(group, link):
             return None
         others = _compiled((each for each in in_use if each.expression != own.expression), self._filters)
         return Contest(self, group, topic, own, others, client_of(link) is not None) if others else None
+
+    def _is_member(self, group: str, link: ReplyTo) -> bool:
+        """After a reconnection, a member of trimq's may read before its heartbeat has arrived."""
+        live, info = self._clients.consumer_group(group), self._admission.state.groups.get(group)
+        if live is not None and link in live.members:
+            return True
+        logged = None if info is None else self._admission.state.members.get(info.gid)
+        return (client := client_of(link)) is not None and client.client_id in (logged or ())
 
     def _in_use(self, group: str, topic: str) -> tuple[MemberFilter, ...]:
         """Return the filters of the members, connected here or not, if they differ."""
@@ -111,7 +119,8 @@ class OtherFilters(Component):
         found += [
             MemberFilter(wanted.expression, wanted.expression_type, member.client_id)
             for member in connected
-            if member.message_model != "BROADCASTING" and (wanted := member.subscriptions.get(topic)) is not None
+            if member.message_model != "BROADCASTING" and not member.is_stopped
+            if (wanted := member.subscriptions.get(topic)) is not None
         ]
         distinct = {each[:2]: each for each in sorted(found)}
         return tuple(distinct.values()) if len(distinct) > 1 else ()

@@ -51,7 +51,10 @@ class Epochs:
         replicator.check_expired_entries(self._was_lost)
 
     def _first_ops(self) -> list[Op]:
-        """Note a loss with which this term begins. Below level 7, only an accepted one counts, and has no epoch."""
+        """Note a loss with which this term begins. Below level 7, only an accepted one counts, and has no epoch.
+
+        It is new until `OwnershipCheck`, which is constructed later, has written `DOUBTED_FOR`.
+        """
         tables, accepted = self._admission.view.tables, self._replicator.accepted_loss
         term = max(self._replicator.lost_tail, accepted)
         is_new_epoch = term > _latest(tables) and tables.settings.feature_level >= LEVEL_7

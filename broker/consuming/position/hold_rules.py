@@ -182,7 +182,10 @@ def _settle(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Deci
         until_ms=facts.now_ms + LOAN_MS,
     )
     loans = tuple(settled if each is loan else each for each in hold.loans)
-    return Decision(HoldResult(mq=change.mq, status="held"), replace(hold, loans=loans, stamps=facts.stamps))
+    hold, offset = replace(hold, loans=loans, stamps=facts.stamps), None
+    if not hold.client and (committed := facts.committed) is not None:  # no holder will commit what is finished
+        offset = next((end for first, end in hold.progress_at(committed).finished if first <= committed < end), None)
+    return Decision(HoldResult(mq=change.mq, status="held"), hold, offset)
 
 
 def after_restart(request: HoldRequest, hold: Hold) -> Hold:

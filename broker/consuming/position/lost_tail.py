@@ -2,7 +2,8 @@
 
 The rule: a connection may not jump over the offset at which a queue's surviving messages end. If it does, its group is
 reset to its committed offset, behind a fence that does not expire. A connection has come as far as its group's
-position, or as this leader has told it. A reader that names its epoch is checked exactly (`epochs.py`).
+position, or as this leader has told it.
+The pulls of a reader that names its epoch are checked by that (`epochs.py`).
 
 A promotion or a power loss usually loses nothing, so the leader waits for a jump while consumers are expected back.
 After a loss that an operator has accepted, it takes the jump for granted, since a consumer may return much later.
@@ -18,6 +19,7 @@ from typing import Final, TypeAlias
 import trio
 
 from broker.consuming.position.cursor import Cursors
+from broker.consuming.position.epochs import is_known
 from broker.consuming.position.hold_rules import reached_by
 from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.consuming.subscriptions.starts import Starts
@@ -27,7 +29,7 @@ from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
 from broker.metadata.holds import HOLDS
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import Reset, key_of
+from broker.metadata.ops import LEVEL_7, Reset, key_of
 from broker.metadata.row_kinds import DOUBTED_FOR, RESOLVED_FOR, REWOUND, REWOUND_FOR
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
@@ -78,6 +80,10 @@ class LostTail(Component):
         """Note that this leader has told a connection to continue at `offset`, or by default to start anew."""
         if self.recent and (place, peer) not in self._jumped:
             self._allowed[place, peer] = max(offset, self._allowed.get((place, peer), 0))
+
+    def has_epoch(self, epoch: int | None) -> bool:
+        """Return whether a reader's offset is checked by its epoch instead. Below level 7, a loss begins none."""
+        return is_known(epoch) and self._admission.latest_tables.settings.feature_level >= LEVEL_7
 
     def check(self, place: Place, offset: int, peer: str = "") -> None:
         """Apply the rule to a pull or commit at `offset`. Raises the errors of `Admission.put_ops`."""

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
 from broker.consuming.long_poll import HeldPull
-from broker.consuming.position.epochs import is_known
 from broker.consuming.subscriptions.registry import Usage
 from broker.hooks import Component, background_task
 from broker.log.charging import OverQuota
@@ -294,7 +293,7 @@ class OffsetCommits(Component):
             self.lost_tail.restore_position(place, header.commit_offset)
         elif self._is_member(header):
             self.lost_tail.restore_position(place, header.queue_offset, is_finished=False)
-        if not is_known(header.log_epoch):
+        if not self.lost_tail.has_epoch(header.log_epoch):
             self.lost_tail.check(place, header.queue_offset, peer)
 
     @background_task

@@ -27,7 +27,7 @@ from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
 from broker.consuming.long_poll import HeldPull, HoldTable
 from broker.consuming.members.other_filters import OtherFilters
-from broker.consuming.position.epochs import Epochs, is_known
+from broker.consuming.position.epochs import Epochs
 from broker.consuming.push.offsets import OffsetCommits
 from broker.consuming.push.takeovers import Takeovers
 from broker.consuming.subscriptions.filter_checks import check_type, parse_failed
@@ -407,7 +407,7 @@ class PullProcessor(Component):
         if getattr(pull.reply, "queued", 0) > BACKPRESSURE_BYTES:
             self._wait_in_line(pull, may_hold)
             return
-        if self._commits.lost_tail.recent and not is_known(pull.epoch) and not self._check_tail(pull):
+        if self._commits.lost_tail.recent and not self._check_tail(pull):
             return
         if self._admission.fenced and (target := self._admission.moved_to(pull.group, pull.key)) is not None:
             self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark=OFFSET_RESET)
@@ -441,7 +441,8 @@ class PullProcessor(Component):
     def _check_tail(self, pull: HeldPull) -> bool:
         """Check a pull that may have been held since before a promotion. Return False if it was refused."""
         try:
-            self._commits.lost_tail.check(pull.place, pull.offset, pull.peer)
+            if not self._commits.lost_tail.has_epoch(pull.epoch):
+                self._commits.lost_tail.check(pull.place, pull.offset, pull.peer)
         except (Refused, NotLeading, Overloaded) as error:
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=str(error))
             return False

@@ -77,12 +77,14 @@ class Takeovers(Component):
         if header.origin or client_of(reply) is not None or self._commits.continues(header, reply):
             return False
         group = self._clients.consumer_group(header.consumer_group)
+        if group is not None and group.broadcast:
+            return False
         if group is not None and (member := group.members.get(reply)) is not None:
-            return member.consume_type == "CONSUME_PASSIVELY" and not group.broadcast
+            return member.consume_type == "CONSUME_PASSIVELY"
         # These clients open a new connection after a failed request, and send its heartbeat later.
         is_long_poll = header.sys_flag & (PullFlag.SUSPEND | PullFlag.LITE_PULL) == PullFlag.SUSPEND
         is_push = (request.language, request.version) == ALI_ONS or request.language == LanguageCode.CPP
-        is_push = is_push or (group is not None and group.has_push_members and not group.broadcast)
+        is_push = is_push or (group is not None and group.has_push_members)
         return is_long_poll and is_push and self._has_offset(header.consumer_group, queue)
 
     def _has_offset(self, name: str, queue: Queue) -> bool:

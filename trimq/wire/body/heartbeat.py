@@ -136,6 +136,8 @@ class ConsumerData(Body, frozen=True, kw_only=True):
     consumeType: str = "CONSUME_PASSIVELY"
     groupName: str
     messageModel: str = "CLUSTERING"
+    stopped: bool | UnsetType = UNSET
+    """trimq extension: this member takes no more messages, so none should wait for its filter."""
     subscriptionDataSet: list[SubscriptionData] = []
     task: str | UnsetType = UNSET
     """trimq extension: the module and name of the function whose jobs this member runs."""
