@@ -165,7 +165,7 @@ class Administration:
             consuming.members,
         )
         add(GroupAdmin(state, admission, replicator, clients, access, members, self.cluster.require_consent))
-        add(LiteAdmin(state, admission, clock, queues, consuming.lite, access))
+        add(LiteAdmin(state, admission, clock, queues, consuming.lite_requests, access))
         add(
             ProgressAdmin(
                 config,

@@ -275,7 +275,7 @@ class Consuming:
         self.acks = add(AckProcessor(cursors, self._handles, counters, self._notes, self._workers))
         self.pop_waits = add(pops.waits)
         add(PopQueries(config, admission, cursors, selector, self.pop_waits))
-        self.lite = add(
+        self.lite_requests = add(
             LiteProcessor(
                 config,
                 context.state,

@@ -11,7 +11,7 @@ ROOT = Path(broker.__file__).parent
 MODEL = (
     "metadata/",
     *(f"topics/{name}.py" for name in ("queue", "chained", "resolver", "owners", "keys", "mapping_forms", "copies")),
-    *(f"consuming/{name}.py" for name in ("subscriptions", "backlog", "lite/backlog")),
+    *(f"consuming/{name}.py" for name in ("subscriptions/registry", "backlog/lag", "lite/backlog")),
     "producing/pipeline.py",
     "topics/read_only.py",
 )

@@ -173,7 +173,6 @@ class PushConsumer:
         holds = Holds(instance, options.group, readers, self._hold_lost, borrows=not options.ordered)
         self._engine: Engine[Pushed] = Engine(instance, options, tasks.start_soon)
         self._source = QueueSource(self._engine, options, readers, self._running, holds)
-        holds.running_in = self._source.running
         self._assignment = Assignment(instance, options, readers, self._source, holds, tasks, self._changed)
         self._instance = instance
         self._options = options

@@ -63,7 +63,7 @@ class QueueSource:
         self.options = options
         self.stats = stats
         self.holds = holds
-        holds.loans_changed = self._loans_changed
+        holds.loans_changed, holds.running_in = self._loans_changed, self.running
         self.pauses = Pauses()
         self.probation = Probation(engine, holds)
         self.parked: list[QueueDelivery] = []

@@ -298,12 +298,25 @@ class SubscriptionRegistry(Component):
         if start == "last" and self.by_pattern(info, name) is not None:
             start = "client"  # start at the time of the pattern subscription
         queues = () if start == "first" else self._queues.served(topic)
-        ends = {queue: self._ends.latest_start(queue) for queue in queues}
+        ends = {queue: queue.bounds()[1] for queue in queues}
         takes_young = usage.takes_young and start == "last"
-        created = _starting_at(ends, Subscription(self._admission.log_time(), start, takes_young=takes_young))
+        created = self._starting_at(ends, Subscription(self._admission.log_time(), start, takes_young=takes_young))
         created = usage.applied_to(created)
         self._admission.put_ops([created.op(info.gid, name)])
         return True
+
+    def _starting_at(self, ends: Mapping[Queue, int], subscription: Subscription) -> Subscription:
+        """Return a subscription with these `ends`, or with earlier ones if it may replace one that was lost.
+
+        A queue that it takes as young stays so, however the log grows.
+        """
+        starts = {
+            queue.number: start
+            for queue, end in ends.items()
+            if (start := min(end, self._ends.latest_start(queue))) and not (subscription.takes_young and queue.young())
+        }
+        by_number = tuple(starts.get(number, 0) for number in range(max(starts, default=-1) + 1))
+        return structs.replace(subscription, ends=by_number)
 
     @leader_task
     async def run_term(self) -> None:
@@ -427,7 +440,7 @@ class SubscriptionRegistry(Component):
         topic = self._state.topics.get(record.topic.encode())
         if topic is not None and record.start != "first":
             ends = {each: await each.offset_at(record.sinceMs) for each in self._queues.served(topic)}
-            merged = _starting_at(ends, merged)
+            merged = self._starting_at(ends, merged)
         if (op := self._merged_op(record, merged)) is not None:
             self._admission.put_ops([op])
 
@@ -475,12 +488,3 @@ def _widened(pattern: Subscription, other: Subscription) -> Subscription:
     """Return a pattern's subscription with another's readers too, and from the first message if either starts there."""
     start = "first" if other.start == "first" else pattern.start
     return structs.replace(pattern, start=start).read_by(*other.readers)
-
-
-def _starting_at(ends: Mapping[Queue, int], subscription: Subscription) -> Subscription:
-    """Return a subscription with these `ends`. A queue that it takes as young stays so, however the log grows."""
-    starts = {
-        queue.number: end for queue, end in ends.items() if end and not (subscription.takes_young and queue.young())
-    }
-    by_number = tuple(starts.get(number, 0) for number in range(max(starts, default=-1) + 1))
-    return structs.replace(subscription, ends=by_number)

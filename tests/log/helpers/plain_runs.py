@@ -15,6 +15,7 @@ from broker.log.dedup import stamps
 from broker.log.leader_term import AdmissionConfig
 from broker.log.plain_sends import PlainSends
 from broker.log.requests import PutMessage
+from broker.metadata.clients import ClientTable
 from broker.metadata.id_window import PERIOD_MS
 from broker.metadata.ops import TopicPut
 from broker.metadata.topics import MULTI_TAG
@@ -68,7 +69,7 @@ class Server:
             ).defer,
             spend_credit=Compaction(state, roomy, admission, None, clock, self.counters).spend,
         )
-        self._single = SendProcessor(admission, self.counters, pipeline, lambda *_: None)
+        self._single = SendProcessor(admission, self.counters, ClientTable(), pipeline, lambda *_: None)
         self.plain = PlainSends(
             admission.sends,
             self.config,
