@@ -517,6 +517,7 @@ class Producer:
         messages: Iterable[tuple[Message, str, Queue | None]],
         *,
         keep: Collection[bytes] = (),
+        used_attempts: Iterable[int] = (),
         timeout: float | None = None,
     ) -> list[Receipt | TrimqError]:
         """Import previously stored messages in order, and return a receipt or an error for each.
@@ -524,8 +525,11 @@ class Producer:
         The sends are pipelined. Each item is a message, its stored property string, and its queue or None. The property
         string replaces the `Message` fields that are stored as properties. Properties that a broker added are dropped
         from it, except those in `keep`. Without a queue, the message's keys select one, or else the stored keys do.
+        For retries, `used_attempts` has each message's count.
         """
-        return self._portal.call(partial(self._inner.send_stored, messages, keep=keep), timeout)
+        return self._portal.call(
+            partial(self._inner.send_stored, messages, keep=keep, used_attempts=used_attempts), timeout
+        )
 
     def queues(self, topic: str, *, timeout: float | None = None) -> Sequence[Queue]:
         """Return the queues of a topic that `send` chooses from, sorted."""
