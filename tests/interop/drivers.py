@@ -143,6 +143,10 @@ class Program:
             if line["event"] == event and line.get("count", 0) >= count:
                 return line
 
+    def signal(self, number: int) -> None:
+        """Send a signal to the program."""
+        self._process.send_signal(number)
+
     def close(self) -> None:
         """End the program, whatever its state."""
         if self._process.poll() is None:
