@@ -211,7 +211,7 @@ class Wiring:
             access,
             logical.forward,
             producing.plain,
-            consuming.commits.mark_sender,
+            consuming.before_forwarding,
         )
         logical.sends.start_task, grpc_relay.serve = dispatcher.start_task, dispatcher.serve
         return context.add(dispatcher)

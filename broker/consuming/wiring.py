@@ -53,6 +53,8 @@ from broker.deferred.wiring import copier
 from broker.producing.route_notices import RouteNotices
 from broker.server.name_servers import NameServers
 from trimq.message.names import is_retry
+from trimq.remoting.server import ReplyTo
+from trimq.wire.command import Command
 
 __all__ = ["Consuming", "Subscribing"]
 
@@ -89,6 +91,11 @@ class Consuming:
         self._push()
         self._pop(require_consent)
         self._retries(delays)
+
+    def before_forwarding(self, command: Command, reply: ReplyTo) -> Command:
+        """Return the request to forward. Only this replica sees its connection."""
+        self._takeovers.forwarding(command, reply)
+        return self.commits.mark_sender(command, reply)
 
     def _members(self, name_servers: NameServers) -> None:
         context, subscriptions, add = self._context, self.subscriptions, self._context.add
@@ -192,7 +199,7 @@ class Consuming:
 
         self.holds = add(HoldTable(total_max=config.held_pulls_max))
         redirect = Redirect(config, state, replicator, context.env.memory_bytes)
-        takeovers = add(Takeovers(admission, clients, cursors, self.starts, commits))
+        self._takeovers = takeovers = add(Takeovers(admission, clients, cursors, self.starts, commits))
         self.pulls = add(
             PullProcessor(
                 config,

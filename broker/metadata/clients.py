@@ -228,7 +228,11 @@ class Consumer:
         self.declared = self.declared or known.declared
         changed = given is not None and _replace(self.subscriptions, given)
         self._wanted = None if changed else known._wanted
-        return changed or known.client_id != self.client_id or known.task != self.task
+        return changed or (known.client_id, known.task, known.is_stopped) != (
+            self.client_id,
+            self.task,
+            self.is_stopped,
+        )
 
 
 @dataclass(slots=True)

@@ -167,9 +167,9 @@ class Dispatcher(Component):
         access: Access,
         forward_to_owner: Callable[[Request, QueueElsewhere], Awaitable[Command | None]],
         plain_sends: PlainSends,
-        mark_sender: Callable[[Command, ReplyTo], Command],
+        before_forwarding: Callable[[Command, ReplyTo], Command],
     ) -> None:
-        self._mark_sender = mark_sender
+        self._before_forwarding = before_forwarding
         self._gatherer = SendGatherer(plain_sends, replicator.proposals, self._route)
         self._forward_to_owner = forward_to_owner
         self._task_count = self._task_bytes = 0
@@ -332,7 +332,7 @@ class Dispatcher(Component):
             self._bad_header(frame, reply, error)
             return
         except QueueElsewhere as queue:
-            command = self._mark_sender(decode(frame), reply)
+            command = self._before_forwarding(decode(frame), reply)
             self.start_task(Request(command, reply, len(frame)), partial(self._forward, queue))
             return
         except Refused as refusal:
@@ -474,7 +474,7 @@ class Dispatcher(Component):
         if forwarded:
             self._send(request, self._refused(request, self.not_available(NotLeading(self._replicator.leader))))
             return
-        marked = self._mark_sender(request.command, reply)
+        marked = self._before_forwarding(request.command, reply)
         whole = len(frame).to_bytes(4, "big") + frame if marked is request.command else encode(marked)
         send = send_id(request.command, born_host(reply.peer))
         if not self._forwarder.submit(whole, reply, oneway=request.oneway, send=send):

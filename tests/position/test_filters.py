@@ -106,7 +106,7 @@ async def test_nothing_waits_for_a_stopped_pop_member_or_stops_a_tool(cluster, m
         assert len((await reader.read(queue, 0, filter=Tag("viewed"))).messages) == 1
         await trio.sleep(5)
         old.stop()
-        await trio.sleep(2)
+        await trio.sleep(40)  # its last poll has ended
         for tag in "refunded", "paid":
             await mq.send("t", tag, tag=tag)
         await trio.sleep(5)

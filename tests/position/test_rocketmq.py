@@ -1,11 +1,13 @@
 """RocketMQ's consumers, which keep a position of their own. `tests/interop` has the real ones."""
 
 import pytest
+import trio
 
-from tests.broker.support import messages, open_local, open_user
+from tests.broker.support import User, messages, open_local, open_user
+from tests.client.helpers.clusters import in_cluster
+from tests.spec.deployment import Setup
+from trimq.remoting.client import open_remoting_client
 from trimq.wire.codes import RequestCode, ResponseCode
-
-pytestmark = pytest.mark.trio
 
 QUEUE = {"topic": "T", "queueId": "0"}
 QUESTIONS = {
@@ -33,6 +35,7 @@ async def first_message(user, offset):
 
 @pytest.mark.parametrize("offset", [-1, 0, 5, 10, 15])
 @pytest.mark.parametrize("question", QUESTIONS)
+@pytest.mark.trio
 async def test_a_takeover_starts_at_the_groups_position(question, offset, autojump_clock):
     async with open_local() as (_, user, _world):
         await prepare(user)
@@ -42,6 +45,24 @@ async def test_a_takeover_starts_at_the_groups_position(question, offset, autoju
         assert await first_message(user, offset) == (offset if only_reconnects else 10)
 
 
+@pytest.mark.parametrize(("question", "offset"), [("its offset", 0), ("the end", 15), ("a time", 5)])
+def test_so_it_does_at_a_follower(question, offset):
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("T", queues=1)
+        await trio.sleep(1)
+        follower = next(node for node in cluster.sim.nodes if node is not cluster.sim.leader("broker-a"))
+        async with open_remoting_client(cluster.sim.clients()) as client:
+            user = User(client, f"{follower.ip}:10911")
+            await prepare(user)
+            await trio.sleep(1)
+            await user.request(*QUESTIONS[question])
+            assert await first_message(user, offset) == 10
+
+    scenario()
+
+
+@pytest.mark.trio
 async def test_a_running_member_may_ask_for_the_end(autojump_clock):
     async with open_local() as (_, user, _world):
         await prepare(user)
@@ -51,6 +72,7 @@ async def test_a_running_member_may_ask_for_the_end(autojump_clock):
         assert await first_message(user, 20) == 20
 
 
+@pytest.mark.trio
 async def test_what_another_members_filter_accepts_is_counted_once(autojump_clock):
     async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
         await user.heartbeat("c1", "g", {"T": "A"})

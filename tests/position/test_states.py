@@ -38,7 +38,8 @@ def test_each_job_is_listed_in_its_state(unfinished, mode):
     scenario()
 
 
-def test_a_stopped_member_that_stays_open_keeps_no_queue():
+@pytest.mark.parametrize("mode", ["push", "pop"])
+def test_a_stopped_member_that_stays_open_keeps_no_queue(mode):
     got = []
 
     async def take(message):
@@ -47,7 +48,7 @@ def test_a_stopped_member_that_stays_open_keeps_no_queue():
     @in_cluster(groups=1)
     async def scenario(cluster, mq):
         await mq.admin.create_topic("t", queues=4)
-        async with cluster.connect() as other, running(mq, "push", take) as first, running(other, "push", take):
+        async with cluster.connect() as other, running(mq, mode, take) as first, running(other, "push", take):
             await trio.sleep(5)
             first.stop()
             await trio.sleep(5)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from tests.twins import events
 from tests.twins.case import KEYS, KEYS_MOVE_AFTER_S, ROUTES_SETTLE_S, WORK, Case
@@ -208,6 +209,22 @@ def run_in_doubt(case: Case) -> bool:
     if case.field == "attempts":
         return len(disturbed) - len(calm) <= sum(1 if run.is_popped else ATTEMPTS - run.attempt + 1 for run in doubts)
     return len(disturbed) - len(calm) <= sum(not run.is_popped or case.field == "output" for run in doubts)
+
+
+@excuse(WORK, "guarantees.md", "without holds: with broadcast, RocketMQ's clients or brokers")
+def hand_over_without_a_master(case: Case) -> bool:
+    """A push worker that starts while a master restarts reads at the slave, without the hold."""
+    restarts = case.happened(events.RollingRestart) if case.program.layout.replication == "sync" else []
+    repeats = [
+        later
+        for run, later in pairwise(case.job.runs)
+        if not run.is_popped and run.host != later.host and later.start - run.end <= PUSH_COMMIT_S
+        if any(each.overlaps(later.start, later.start) for each in restarts)
+    ]
+    calm, disturbed = case.values()
+    if case.field == "finished":
+        return 0 < calm < disturbed <= calm + len(repeats)
+    return set(calm) == set(disturbed) and 0 < len(disturbed) - len(calm) <= len(repeats)
 
 
 @excuse(WORK, "retries.md", "A harmless suspect can lose an attempt")

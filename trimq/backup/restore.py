@@ -125,14 +125,14 @@ def _text(properties: bytes, id: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CopyProducers:
-    """The producers that send copies. Brokers accept no batches for retry topics."""
+    """The producers that send copies. Brokers accept no batches for retry topics, and a batch has no attempts."""
 
     batching: Producer
     single: Producer
     clock: Clock
 
     def copier(self, queue: trimq.Queue, *, compacted: bool = False) -> QueueCopier:
-        producer = self.single if is_retry(queue.topic) else self.batching
+        producer = self.single if is_derived(queue.topic) else self.batching
         return QueueCopier(producer, queue, compacted=compacted, clock=self.clock)
 
 
@@ -173,7 +173,7 @@ class QueueCopier:
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
             messages.append((message, _text(properties, message.id), self.queue))
-        used = [record.reconsume_times for record in records] if is_retry(self.queue.topic) else []
+        used = [record.reconsume_times for record in records] if is_derived(self.queue.topic) else []
         with anyio.move_on_after(PATIENCE_S):
             return await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED), used_attempts=used)
         return [SendUnknown("timed out waiting for a response")] * len(records)

@@ -465,7 +465,7 @@ class PopConsumer:
         self._engine.stop()
         self._leases.withdraw()
         self._pollers.stop()
-        if not self._described.stopped and any(each.expression != "*" for each in self._topics.values()):
+        if not self._described.stopped:
             self._described = structs.replace(self._described, stopped=True)
             self._instance.heartbeat_soon()
 

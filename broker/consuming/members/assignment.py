@@ -107,7 +107,7 @@ class AssignmentProcessor(Component):
         queues = await self._routed_queues(body.topic, mode)
         chosen: Sequence[_Queue] | None = queues
         if queues is not None and body.messageModel not in _BROADCASTING:
-            members = await self._members.logged_ids(body.consumerGroup)
+            members = await self._members.readers(body.consumerGroup)
             strategy = _STRATEGIES.get(body.strategyName)
             if not members or strategy is None:
                 chosen = None

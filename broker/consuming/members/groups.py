@@ -528,6 +528,14 @@ class GroupMembers(Component):
                 self._dirty[group] = None
                 self._wake.set()
 
+    async def readers(self, group: str) -> list[str]:
+        """Return the members that share the queues: `logged_ids` without the stopped ones, unless all are stopped."""
+        ids, live = await self.logged_ids(group), self._clients.consumer_group(group)
+        members = () if live is None else live.members.values()
+        stopped = {each.client_id for each in members if each.is_stopped}
+        stopped -= {each.client_id for each in members if not each.is_stopped}
+        return [each for each in ids if each not in stopped] or ids
+
     async def logged_ids(self, group: str) -> list[str]:
         """Like `consumer_ids`, but log departures first, or the next leader could undo them. Raises `NotLeading`."""
         info, ids = self._state.groups.get(group), self.consumer_ids(group)

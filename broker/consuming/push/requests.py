@@ -89,7 +89,7 @@ class ConsumerProcessor(Component):
         """Return the client ids of a consumer group's members."""
         group = ConsumerListHeader.from_ext(request.ext).consumer_group
         await self._barrier()
-        ids = await self._members.logged_ids(group)
+        ids = await self._members.readers(group)
         if not ids:
             raise Refused(ResponseCode.SYSTEM_ERROR, f"no consumer for this group, {group}: send a heartbeat and retry")
         return request.success(body=ConsumerIdList(consumerIdList=ids).to_json())

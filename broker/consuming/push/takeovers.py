@@ -3,18 +3,24 @@
 If their offset query fails, ali-ons and C++ start as a new group would, and Java 4's ordered consumer pulls at -1. A
 member that only reconnects must go on where it was, which is after the committed offset. The two differ in what they
 have asked: one that takes over has asked where to start, or begins at the start of the queue.
+
+A follower's position may be a moment old, so it trusts an offset query that it has forwarded. It corrects only a member
+that has gone on to ask for an end or a time, or begins at the start.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from broker.consuming.push.offsets import ALI_ONS
 from broker.consuming.subscriptions.starts import StartUnknown
 from broker.hooks import Component, on_connection_closed
 from broker.server.request import TypedRequest, client_of
-from trimq.wire.codes import LanguageCode
+from trimq.remoting.server import Connection
+from trimq.wire.codes import LanguageCode, RequestCode
+from trimq.wire.command import Command
 from trimq.wire.headers.pull import PullFlag, PullHeader
 
 if TYPE_CHECKING:
@@ -48,11 +54,17 @@ class Takeovers(Component):
 
     def asked(self, reply: ReplyTo, topic: str, number: int) -> None:
         """Note that a connection asks for a group's offset in a queue, for its end, or for the offset at a time."""
-        if client_of(reply) is None and not reply.closed:
+        if isinstance(reply, Connection) and client_of(reply) is None and not reply.closed:
             queues = self._asked.setdefault(reply, {})
             queues[topic, number] = None
             if len(queues) > QUESTIONS_MAX:
                 del queues[next(iter(queues))]
+
+    def forwarding(self, command: Command, reply: ReplyTo) -> None:
+        """Note a request that another replica will serve."""
+        if command.code in (RequestCode.GET_MAX_OFFSET, RequestCode.SEARCH_OFFSET_BY_TIMESTAMP):
+            with suppress(KeyError, ValueError):  # that replica refuses it
+                self.asked(reply, command.ext["topic"], int(command.ext["queueId"]))
 
     @on_connection_closed
     def closed(self, reply: ReplyTo) -> None:
@@ -95,13 +107,18 @@ class Takeovers(Component):
     def _position(self, header: PullHeader, queue: Queue) -> int | None:
         """Return None if the consumer may choose, or is about to be told of a reset."""
         name, admission = header.consumer_group, self._admission
-        group = admission.view.group(name) if admission.admitting else None
+        group = admission.latest_tables.groups.get(name)
         if group is None or admission.moved_to(name, queue.key) is not None:
             return None
-        first, committed = queue.bounds()[0], admission.committed(group.gid, queue.key)
+        if admission.admitting:
+            cursor, committed = self._cursors.at(group.gid, queue.key), admission.committed(group.gid, queue.key)
+        else:
+            cursor = self._cursors.applied(group.gid, queue.key)
+            committed = cursor.committed
+        first = queue.bounds()[0]
         if committed is not None:
             self._cursors.hand_to_pullers(group, queue.key)
-            return max(first, committed, self._cursors.at(group.gid, queue.key).pull_start() or 0)
+            return max(first, committed, cursor.pull_start() or 0)
         try:
             start = self._starts.known(name, queue, takes_young=True)
         except StartUnknown:

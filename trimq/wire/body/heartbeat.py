@@ -137,7 +137,7 @@ class ConsumerData(Body, frozen=True, kw_only=True):
     groupName: str
     messageModel: str = "CLUSTERING"
     stopped: bool | UnsetType = UNSET
-    """trimq extension: this member takes no more messages, so none should wait for its filter."""
+    """trimq extension: this member takes no more messages, so it gets no queues, and none waits for its filter."""
     subscriptionDataSet: list[SubscriptionData] = []
     task: str | UnsetType = UNSET
     """trimq extension: the module and name of the function whose jobs this member runs."""
@@ -188,6 +188,7 @@ class _RawConsumer(Body, frozen=True, kw_only=True):
     consumeFromWhere: str | int | None = None
     consumeType: str | int | None = None
     messageModel: str | int | None = None
+    stopped: bool | None = None
     subscriptionDataSet: list[RawSubscription] | None = None
     task: str | None = None
     unitMode: bool | None = None
@@ -198,6 +199,7 @@ class _RawConsumer(Body, frozen=True, kw_only=True):
             consumeType=_enum(self.consumeType, CONSUME_TYPES, CONSUME_TYPES[1]),
             groupName=self.groupName,
             messageModel=_enum(self.messageModel, MESSAGE_MODELS, MESSAGE_MODELS[1]),
+            stopped=self.stopped or UNSET,
             subscriptionDataSet=[each.clean() for each in self.subscriptionDataSet or ()],
             task=self.task[:NAME_MAX] if self.task else UNSET,
             unitMode=bool(self.unitMode),
