@@ -1187,8 +1187,8 @@ class PullConsumer:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read that a lagging
-        replica answers with nothing is repeated, and raises `NoRoute` at the client's timeout.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read is repeated until the
+        client's timeout if its broker restarts, or a lagging replica answers it with nothing.
         """
         return self._portal.call(
             partial(

@@ -162,17 +162,22 @@ class PullConsumer:
         """Like `read`, but return the records as the broker stores them, for copying.
 
         `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
-        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read that a lagging
-        replica answers with nothing is repeated, and raises `NoRoute` at the client's timeout.
+        trimq broker also serves a queue that is closed to consumers. Below `known_end`, a read is repeated until the
+        client's timeout if its broker restarts, or a lagging replica answers it with nothing.
         """
         deadline = deadline_for(self._instance.default_timeout)
         while True:
-            at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
-            is_put_off = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset == at
-            if not is_put_off or at >= known_end:
-                return pulled
-            if anyio.current_time() >= deadline:
-                raise NoRoute(f"no replica of {queue.group} serves the messages of {queue} now")
+            try:
+                at, pulled = await self._pull(queue, offset, max, wait, filter, replica, uid, inspect)
+            except Disconnected:
+                if not known_end or anyio.current_time() >= deadline:
+                    raise
+            else:
+                is_put_off = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset == at
+                if not is_put_off or at >= known_end:
+                    return pulled
+                if anyio.current_time() >= deadline:
+                    raise NoRoute(f"no replica of {queue.group} serves the messages of {queue} now")
             await anyio.sleep(PUT_OFF_S)
             await self._instance.routes.refresh(queue.topic)
 
