@@ -213,8 +213,9 @@ def run_in_doubt(case: Case) -> bool:
 
 @excuse(WORK, "guarantees.md", "without holds: with broadcast, RocketMQ's clients or brokers")
 def hand_over_without_a_master(case: Case) -> bool:
-    """A push worker that starts while a master restarts reads at the slave, without the hold."""
-    restarts = case.happened(events.RollingRestart) if case.program.layout.replication == "sync" else []
+    """A push worker that starts while the master is down reads at the slave, without the hold."""
+    is_pair = case.program.layout.replication == "sync"
+    restarts = case.happened(events.RollingRestart, events.Promote) if is_pair else []
     repeats = [
         later
         for run, later in pairwise(case.job.runs)

@@ -557,6 +557,7 @@ class TopicAdmin(AdminBase):
         given = {"read": queues, "write": write_queues or queues, "perm": perm, "attributes": attributes}
         only = ",".join(field for field, value in given.items() if value is not None)
         configs: dict[str, TopicConfig | None] = {}
+        unrouted: set[str] = set()
 
         async def read(target: str) -> None:
             configs[target] = (await topic_table(self.session, target)).topicConfigTable.get(name)
@@ -565,6 +566,8 @@ class TopicAdmin(AdminBase):
             config = configs[target]
             if config is None:
                 await queue_offsets(self.session, name, target)  # raises if the topic exists but is hidden
+                if target in unrouted and any(configs.values()):
+                    return {}
                 raise NoRoute(f"topic {name} does not exist on {target}", advice="")
             changes: dict[str, tuple[object, object]] = {}
             if queues is not None:
@@ -574,7 +577,8 @@ class TopicAdmin(AdminBase):
             if perm is not None:
                 changes["permission"] = permission_text(config.perm), permission_text(perm)
             header = _header_like(config, queues, write_queues, perm, attributes)
-            header = header if broker else replace(header, groups=",".join(targets), only=only)
+            holders = (each for each in targets if each not in unrouted or configs.get(each, True))
+            header = header if broker else replace(header, groups=",".join(holders), only=only)
             await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
             return changes | {key: (config.attributes.get(key, unset[key]), value) for key, value in wanted.items()}
 
@@ -583,6 +587,7 @@ class TopicAdmin(AdminBase):
             routed = {each.brokerName for each in route.queueDatas}
             # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
+            unrouted |= targets.keys() - routed
         if (writable := write_queues or queues) and not force:
             await self._check_keys_may_move(name, dict.fromkeys(targets, writable))
         return await self.session.apply(update, targets, prepare=read)

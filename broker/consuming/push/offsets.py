@@ -36,7 +36,7 @@ from broker.topics.queue import Queue
 from trimq.message.names import DLQ_PREFIX
 from trimq.remoting.server import Connection
 from trimq.wire.body.holds import NO_PROGRESS
-from trimq.wire.body.subscriptions import StartPolicy
+from trimq.wire.body.subscriptions import ConsumeMode, StartPolicy
 from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
 from trimq.wire.command import FLAG_TOOL, Command
 from trimq.wire.headers.offset import UpdateOffsetHeader
@@ -203,7 +203,8 @@ class OffsetCommits(Component):
         if live is None or member is None:
             return Usage(), "client"
         wanted = live.subscription(topic, reply)
-        usage = Usage(takes_young=member.language != TRIMQ_LANGUAGE)
+        mode: ConsumeMode = "pop" if member.consume_type == "CONSUME_POP" else "pull"  # it commits a pattern's start
+        usage = Usage(mode, takes_young=member.language != TRIMQ_LANGUAGE)
         if wanted is not None:
             usage = usage._replace(expression=wanted.expression, expression_type=wanted.expression_type)
         return usage, _STARTS.get(member.from_where, "client")
