@@ -884,10 +884,9 @@ class Cursor:
 
     def progress_after(self, offset: int) -> QueueProgress:
         """Return what the group has finished and tried from an offset on, in whichever mode, for `import_ops`."""
-        if self._is_lite:  # a message without a lease may be in a lite topic that nobody has subscribed to yet
-            return NO_PROGRESS
         unfinished, _ = self.backlog(offset, self.next)
-        popped = gaps(offset, self.next, runs(unfinished))
+        # A message without a lease may be in a lite topic that nobody has subscribed to yet.
+        popped = () if self._is_lite else gaps(offset, self.next, runs(unfinished))
         finished = union([*popped, *((max(first, offset), end) for first, end in self.pushed.finished if end > offset)])
         attempts = {at: attempt for at, attempt in self.pushed.attempts if at >= offset and not includes(finished, at)}
         head = self.first_ordered
