@@ -39,7 +39,8 @@ STALLED = "broker-b"
 """Two members split the queues of the middle replica group, so the one that stays must ask it for an offset."""
 PAUSE_S = 0.4
 """The time between two sends to a queue."""
-PATIENCE_S = 150
+PATIENCE_S = 240
+"""The C++ client 2.1 can lose a pull when a broker is killed, and notices that only after two minutes."""
 
 
 def _java(module: str) -> list[str]:

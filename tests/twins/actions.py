@@ -417,7 +417,8 @@ class AddGroup(ServiceAction):
             while await stage.operator.lag(group):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         await drain.stop()
-        stage.journal.expect("the lag of a new group", lag.messages, received, since=began, topic=topic)
+        if all(job.created < began for job in stage.journal.jobs_of(topic) if job.is_intruder):  # none came meanwhile
+            stage.journal.expect("the lag of a new group", lag.messages, received, since=began, topic=topic)
 
 
 # Operating

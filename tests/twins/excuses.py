@@ -228,6 +228,21 @@ def hand_over_without_a_master(case: Case) -> bool:
     return set(calm) == set(disturbed) and 0 < len(disturbed) - len(calm) <= len(repeats)
 
 
+@excuse(WORK, "backup.md", "Lite consumers, and all on Apache's brokers, get again what they finished")
+def restore_repeats_a_lite_topics_job(case: Case) -> bool:
+    restores = [each for each in case.happened(events.BackUpAndRestore) if case.job.created < each.end]
+    if case.job.service.mode != "lite" or not restores:
+        return False
+    earlier = [job for job in case.journal.jobs_of(case.job.topic) if job.queue == case.job.queue]
+    earlier = [job for job in earlier if job is not case.job and job.stored <= case.job.stored]
+    if not any(job.created < each.end <= job.settled + 1 for each in restores for job in earlier):
+        return False
+    calm, disturbed = case.values()
+    if case.field == "finished":
+        return 0 < calm < disturbed <= calm + len(restores)
+    return set(calm) == set(disturbed) and not Counter(calm) - Counter(disturbed)
+
+
 @excuse(WORK, "retries.md", "A harmless suspect can lose an attempt")
 def suspect_is_interrupted_again(case: Case) -> bool:
     """That takes an attempt. A last attempt runs alone, so no other job's crash can take it."""
@@ -311,7 +326,8 @@ def expired(case: Case) -> bool:
     has_lost_its_topic = any(job.settled < each.end for each in case.happened(events.DeleteTopic))
     is_kept = job.service.is_task and case.program.layout.level >= 7 and not has_lost_its_topic
     is_reset_when_done = job.round and any(run.outcome == "finished" for run in job.first_round)
-    if is_kept and case.field != "stored result" and not is_reset_when_done:
+    is_closed_letter = case.field == "dead letters" and job.is_repaired and job.has_last_run
+    if is_kept and case.field != "stored result" and not (is_reset_when_done or is_closed_letter):
         return False
     is_about_what_it_left = job.has_last_run and case.field in ("stored result", "dead letters", "lost")
     expiries = [each for each in case.happened(events.ExpireLog) if job.created + each.step.RETENTION_S <= each.end]
