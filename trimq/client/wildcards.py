@@ -89,7 +89,11 @@ class Wildcards:
 
     async def _query_all(self, deadline: float) -> list[TrimqError]:
         backoff = Backoff(self._instance.rng)
-        while (info := await self._instance.namesrv.cluster()).isStarting:  # noqa: ASYNC110  # it has no notice
+        while True:
+            info = await self._instance.namesrv.cluster()
+            may_restart = info.missing and not info.brokerAddrTable and anyio.current_time() < deadline
+            if not (info.isStarting or may_restart):
+                break
             await anyio.sleep(backoff.next_s())
         groups = info.brokerAddrTable
         if not groups:
