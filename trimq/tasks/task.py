@@ -159,7 +159,7 @@ class Definition:
             log.error("a repeated job will have no result", extra={"id": repeat.id, "error": error})
 
     async def send(self, message: Message, client: Client) -> Receipt:
-        await (topic := self.topic_in(client)).prepare()
+        await (topic := self.topic_in(client)).prepare(message.order_key)
         reader = client.instance.feature(_ClientState).readers.get(self.settings.results_topic)
         if reader and message.properties:
             reader.expect(message.id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -50,25 +51,38 @@ class DeclaredTopic:
         self._exists = False
         self._failure: TrimqError | None = None
         self._lock = anyio.Lock()
+        self._waiting = Counter[str | None]()
+        """The number of calls in `prepare`, by order key."""
         self._checked: dict[str, float] = {}
         """When each replica group last had the right settings."""
 
-    async def prepare(self) -> None:
-        """Call `declare` unless it has succeeded before. Concurrent callers share one attempt, and its error."""
-        if self._exists:
+    async def prepare(self, order_key: str | None = None) -> None:
+        """Call `declare` unless it has succeeded before. Concurrent callers share one attempt, and its error.
+
+        Those with the same order key return in the order in which they have called.
+        """
+        if self._exists and (order_key is None or order_key not in self._waiting):
             return
         earlier = self._failure
-        async with self._lock:
-            if self._exists:
-                return
-            if self._failure is not earlier and self._failure is not None:
-                raise self._failure
-            try:
-                await through_outage(self._client.instance, self.declare)
-            except TrimqError as error:
-                if anyio.current_effective_deadline() == inf:  # otherwise this caller's own limit may be the cause
-                    self._failure = error
-                raise
+        self._waiting[order_key] += 1
+        try:
+            async with self._lock:
+                if not self._exists:
+                    await self._declare_unless_failed(since=earlier)
+        finally:
+            self._waiting[order_key] -= 1
+            if not self._waiting[order_key]:
+                del self._waiting[order_key]
+
+    async def _declare_unless_failed(self, since: TrimqError | None) -> None:
+        if self._failure is not since and self._failure is not None:
+            raise self._failure
+        try:
+            await through_outage(self._client.instance, self.declare)
+        except TrimqError as error:
+            if anyio.current_effective_deadline() == inf:  # otherwise this caller's own limit may be the cause
+                self._failure = error
+            raise
 
     def doubt(self) -> None:
         """Make the next `prepare` check the topic again, since it may have been deleted."""
