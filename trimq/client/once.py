@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import anyio
 from msgspec import structs
@@ -18,7 +19,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import Outgoing, atomic_body
 from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
 from trimq.client.partitioner import Partitioner, Partitioners
-from trimq.client.routes import Route
+from trimq.client.routes import ROUTE_REFRESH_S, Route
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, group_is_down
 from trimq.logs import library_log
@@ -62,6 +63,14 @@ def _placement_of(route: Route | None, partitioner: Partitioner) -> Placement:
     return Placement(groups=tuple(sorted(counts.items())))
 
 
+class _Correction(NamedTuple):
+    """The placement that a broker has returned for the one that a route suggests. It lasts as long as a route."""
+
+    suggested: Placement
+    placement: Placement
+    until: float
+
+
 class OnceSender:
     """One producer's sends with a key."""
 
@@ -69,8 +78,7 @@ class OnceSender:
         self._instance = instance
         self._producer_group = producer_group
         self._partitioners = partitioners
-        self._corrected: dict[str, tuple[Placement, Placement]] = {}
-        """By topic, the placement that its route suggests, and the one that a broker has returned for it."""
+        self._corrected: dict[str, _Correction] = {}
 
     async def send(
         self,
@@ -149,8 +157,7 @@ class OnceSender:
             if partitioner.unknown and partitioner.provisional_until:  # the request would create the topic
                 raise group_is_down(*partitioner.unknown)
             suggested = _placement_of(self._instance.routes.known(head.topic), partitioner)
-            corrected = self._corrected.get(head.topic)
-            placement = corrected[1] if corrected is not None and corrected[0] == suggested else suggested
+            placement = self._as_corrected(head.topic, suggested)
             group, first = self._choose(placement, partitioner, head, queue)
             queues = [first if is_batch else await self._within(group, each.message) for each in outgoing[1:]]
             used = {each.topic: self._partitioners.known.get(each.topic) for each in queues} | {head.topic: partitioner}
@@ -172,7 +179,8 @@ class OnceSender:
                 await self._note_return(head.topic, group)
                 return response
             if response.code == ResponseCode.NOT_LEADER_FOR_QUEUE and response.body:
-                self._corrected[head.topic] = suggested, Placement.from_json(response.body)
+                until = anyio.current_time() + ROUTE_REFRESH_S
+                self._corrected[head.topic] = _Correction(suggested, Placement.from_json(response.body), until)
                 with anyio.move_on_after(RETURN_WAIT_S), suppress(TrimqError):  # plain sends must follow it too
                     await self._instance.routes.refresh(head.topic)
             elif response.code == ResponseCode.NOT_LEADER_FOR_QUEUE or reason_of(response) in _STALE_ROUTE:
@@ -190,6 +198,11 @@ class OnceSender:
             if anyio.current_time() + (pause := backoff.next_s()) >= deadline:
                 raise SendUnknown(f"message {head.id}: the queues of {head.topic} keep changing", id=head.id)
             await anyio.sleep(pause)
+
+    def _as_corrected(self, topic: str, suggested: Placement) -> Placement:
+        known = self._corrected.get(topic)
+        is_valid = known is not None and known.suggested == suggested and anyio.current_time() < known.until
+        return known.placement if known is not None and is_valid else suggested
 
     async def _note_return(self, topic: str, group: str) -> None:
         """Refresh a route that has this replica group as down, or the next plain send would move its order keys."""

@@ -74,6 +74,8 @@ class _Check:
     """The leader's last look at one topic's placement."""
 
     ended_s: float = -math.inf
+    own_queues: int = 0
+    """The number of this replica group's queues that took keys when it began."""
     is_running: bool = False
     is_outdated: bool = False
     """Whether another replica group has announced a different placement since it began."""
@@ -128,7 +130,7 @@ class Placements(Component):
         if known is not None and is_here and known.placement.checksum == checksum:
             return None
         check = self._checks.setdefault(topic.tid, _Check())
-        is_fresh = trio.current_time() - check.ended_s < FRESH_S
+        is_fresh = trio.current_time() - check.ended_s < FRESH_S and check.own_queues == self._own_queues(topic)
         if known is not None and known.is_ready and is_fresh and known.placement.checksum != checksum:
             return known.placement
         if not (is_fresh and check.problem):
@@ -175,6 +177,7 @@ class Placements(Component):
             check.is_running, check.ended_s = False, trio.current_time()
 
     async def _update(self, tid: int, name: str, check: _Check) -> None:
+        check.own_queues = self._own_queues(self._topic(tid))
         await self._peers.require_level_7("idempotency keys")
         addresses = await self._others.groups()
         if addresses is None:
