@@ -646,7 +646,9 @@ class TopicAdmin(AdminBase):
         holders = await self._holders(name, cluster, broker, listed=await _routed_groups(self.session, name))
         queues_stay = bool(broker) and len(holders) == 1 and await self._check_separable(name, holders)
         outcomes = await self.session.apply(partial(delete_at, self.session, name, unless_pending=queues_stay), holders)
-        if still := await forget_topic(self.session, name, set(holders)):
+        left = await self.session.read_each(partial(queue_offsets, self.session, name), holders)
+        deleted = {group for group, queues in left.items() if queues is None}  # a send may have created it again
+        if still := await forget_topic(self.session, name, deleted):
             raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
         return outcomes
 
