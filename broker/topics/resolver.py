@@ -76,9 +76,15 @@ class Queues:
 
     def find(self, key: int) -> Queue | None:
         """Return the queue with this key, or None if its topic was deleted or it is not currently served here."""
-        admission = self._context.admission
-        topic = (admission.view.tables.topics if admission.admitting else self._state.topics).by_id.get(tid_of(key))
+        topic = self._latest(key)
         return None if topic is None else self._queue(topic, queue_of(key))
+
+    def is_being_deleted(self, key: int) -> bool:
+        return self._latest(key) is None and tid_of(key) in self._state.topics.by_id
+
+    def _latest(self, key: int) -> Topic | None:
+        admission = self._context.admission
+        return (admission.view.tables.topics if admission.admitting else self._state.topics).by_id.get(tid_of(key))
 
     def served(self, topic: Topic) -> Sequence[Queue]:
         """Return the readable queues of a topic that this replica group currently serves."""

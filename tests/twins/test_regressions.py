@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Pause, Redrive, Send, Wait
+from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Pause, Redrive, Send, SendTwice, Wait
 from tests.twins.events import (
     AddQueues,
     AddWorker,
@@ -13,6 +13,7 @@ from tests.twins.events import (
     Promote,
     RestartNameServers,
     RollingRestart,
+    SlowDisks,
 )
 from tests.twins.program import Layout, Program, Service
 from tests.twins.verdict import judge
@@ -115,6 +116,29 @@ EXAMPLES = {
     ),
     "new master sends back a consumer that has lost nothing": program(
         Layout("sync"), Service("ordered push"), Send(takes_s=30), Promote(after_s=2), Promote(after_s=3)
+    ),
+    "job of a topic that is being deleted has moved": program(
+        ONE, TASK, SlowDisks(), Send(count=8, takes_s=3, keys=3, apart_s=0.01), DeleteTopic(after_s=0.02)
+    ),
+    "deletion hides the topic that a send has created again": program(
+        Layout("sync", groups=2),
+        ORDERED_TASK,
+        Send(count=20, keys=3, sender="new", apart_s=0.4),
+        Wait(),
+        DeleteTopic(),
+        SendTwice(apart_s=0.003),
+    ),
+    "send overtakes those that wait for a tasks topic": program(
+        TWO, ORDERED_TASK, Send(count=300, keys=1, sender="patient", apart_s=0.0002)
+    ),
+    "idempotent sends stay with the former queues": program(
+        ONE,
+        POP_BY_KEY,
+        Send(count=1, idempotent=True),
+        AddQueues(after_s=0.1),
+        Wait(0.3),
+        Send(count=20, keys=1, idempotent=True, sender="new", apart_s=0.4),
+        Send(count=20, keys=1, sender="new", apart_s=0.4),
     ),
 }
 

@@ -13,6 +13,7 @@ from broker.consuming.position.redrive import closed_letters
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import due_of
 from broker.filter.selection import FilterCache, accepts, expiry_ms
+from broker.log.requests import Refused
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import DELAY_OFFSETS
@@ -22,6 +23,7 @@ from trimq.message.record import Record
 from trimq.wire.body import jobs
 from trimq.wire.body.holds import includes
 from trimq.wire.body.jobs import JobRow, JobState
+from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -116,6 +118,7 @@ class Judge:
     is_member: Callable[[str, str], bool]
 
     def row(self, reader: Reader, copy: Copy) -> JobRow:
+        """Raises `Refused` until the deletion of the copy's topic is committed, or has failed."""
         record, stored_in = copy.record, copy.record.topic.decode()
         row = JobRow(
             id=id_of(record),
@@ -132,6 +135,8 @@ class Judge:
         if stored_in in (names.TIMER_TOPIC, DELAY_TOPIC):
             return self._delayed(reader, row, record)
         queue = self.queues.find(copy.key)
+        if queue is None and self.queues.is_being_deleted(copy.key):
+            raise Refused(ResponseCode.SYSTEM_BUSY, f"topic {stored_in} is being deleted: try again")
         if queue is None or copy.offset < 0:
             return replace(row, reason="its queue has moved", hasMoved=copy.offset >= 0)
         if stored_in == names.dlq_topic(reader.group):
