@@ -482,6 +482,10 @@ class Holds:
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
         return change.serial
 
+    def is_release_waiting(self, queue: Queue) -> bool:
+        """Return whether a queue's release is not stored, because its replica group is down."""
+        return queue in self._releases and not self._is_routed(queue)
+
     async def settle(self, lease: QueueLease, loan: int, progress: QueueProgress) -> bool:
         """Report on a loan, and return whether the broker still has it. Raises `TrimqError`."""
         queue, outcomes = lease.reader.queue, list[_Outcome]()

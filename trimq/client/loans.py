@@ -77,10 +77,13 @@ class Loans:
         return tuple(offset for offset in loan.offsets if offset in running)
 
     async def _report_patiently(self, loan: Loan) -> None:
-        with anyio.move_on_after(LOAN_S):
-            while not await self._report(loan):  # noqa: ASYNC110
+        with anyio.move_on_after(LOAN_S) as patience:
+            while True:
+                if self._holds.is_release_waiting(loan.lease.reader.queue):  # the loan begins with it
+                    patience.deadline = anyio.current_time() + LOAN_S
+                elif await self._report(loan):
+                    return
                 await anyio.sleep(RETRY_S)
-            return
         facts = {"queue": str(loan.lease.reader.queue), "offsets": loan.offsets}
         log.warning("cannot report on the messages of a released queue, so they may run again", extra=facts)
 
