@@ -276,6 +276,8 @@ class Sender:
 
     async def _connect(self) -> None:
         """Try to connect to one replica. On failure there is still no link, and `run` calls this again."""
+        if self.accumulator.sequenced and self.accumulator.unsettled:
+            self._restart()  # since the last one, late refusals may have freed messages for other replica groups
         if self._logical is not None and (not self.healthy or not self._view.addresses):
             await self._follow_route(self._logical)
         targets = [addr for addr in self._instance.targets(self.group) if addr not in self._avoid]
