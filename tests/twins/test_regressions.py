@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Pause, Redrive, Send, SendTwice, Wait
+from tests.twins.actions import AddGroup, Backlog, Configure, Deploy, Pause, Redrive, Send, SendTwice, UpdateTable, Wait
 from tests.twins.events import (
     AddQueues,
     AddWorker,
@@ -130,6 +130,21 @@ EXAMPLES = {
     ),
     "send overtakes those that wait for a tasks topic": program(
         TWO, ORDERED_TASK, Send(count=300, keys=1, sender="patient", apart_s=0.0002)
+    ),
+    "push handlers that end in a long outage run again": program(
+        TWO, PUSH, Send(count=8, takes_s=12), Wait(), Outage(how="stop", seconds=100), Wait()
+    ),
+    "refused sends wait for their replica group": program(
+        TWO, TASK, Send(), Wait(), Outage(group=1, how="fail syncs", seconds=20), Wait(6), Send(count=20, keys=0)
+    ),
+    "created topic is reported as failed during a promotion": Program(
+        Layout("sync", groups=2),
+        (Service("priority task"), Service("ordered pop", in_app=False)),
+        (Deploy(workers=2, cron="0 0 1 1 *"), Wait(1.05), Promote(group=1), Wait(4), UpdateTable()),
+        seed=68467,
+    ),
+    "cancellation fails in a short outage": program(
+        TWO, TASK, Outage(after_s=7, how="stop", seconds=5), Pause(count=3)
     ),
     "idempotent sends stay with the former queues": program(
         ONE,

@@ -105,16 +105,19 @@ class JobQuery:
         row = replace(rows[0], failures=tuple(failures), sentMs=min(row.sentMs for row in rows))
         return JobStatus.of(row, self.topic, self.group, answers[0].group)
 
-    async def _of_job(self, id: str, body_max: int, *, needs_all: bool = False) -> list[_Answer]:
+    async def _of_job(self, id: str, body_max: int, *, needs_all: bool = False, waits: bool = True) -> list[_Answer]:
         """Return the answers, first the one that decides. That a job has ended takes all replica groups."""
         header = JobHeader(consumer_group=self.group, topic=self.topic, id=_checked(id), body_max=body_max)
         answers, outage = await self._ranked(header)
         if answers and answers[0].row.reason == REDRIVEN:  # its copy was stored before the mark, so now it is seen
             answers, outage = await self._ranked(header)
         is_pending = bool(answers) and answers[0].row.state in UNFINISHED
-        if outage is not None and (needs_all or not is_pending):
+        if outage is None or (is_pending and not needs_all):
+            return answers
+        if not (waits and isinstance(outage, NoRoute)):
             raise outage
-        return answers
+        await self.session.require_all(topic=self.topic)  # a client's session waits for a restart
+        return await self._of_job(id, body_max, needs_all=needs_all, waits=False)
 
     async def _ranked(self, header: JobHeader) -> tuple[list[_Answer], TrimqError | None]:
         answers, outage = await self._ask_all(header)

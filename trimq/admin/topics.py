@@ -284,7 +284,7 @@ class TopicAdmin(AdminBase):
         for group in sorted(chosen, key=lambda group: group not in holders):
             create = partial(self._routed.request, group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
             if group in recorded and group not in holders:  # if it has stopped responding, it gets the topic later
-                with anyio.move_on_after(ATTEMPT_S), suppress(Disconnected):
+                with anyio.move_on_after(ATTEMPT_S), suppress(Disconnected, NoRoute):
                     await create()
             else:
                 recorded = (await create()).ext.get("recorded", "").split(",")
