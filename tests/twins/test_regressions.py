@@ -140,7 +140,7 @@ EXAMPLES = {
     "created topic is reported as failed during a promotion": Program(
         Layout("sync", groups=2),
         (Service("priority task"), Service("ordered pop", in_app=False)),
-        (Deploy(workers=2, cron="0 0 1 1 *"), Wait(1.05), Promote(group=1), Wait(4), UpdateTable()),
+        (Deploy(2, (4, 1), "0 0 1 1 *"), Wait(0.05), Wait(), Promote(group=1), Wait(3), Wait(), UpdateTable()),
         seed=68467,
     ),
     "cancellation fails in a short outage": program(
