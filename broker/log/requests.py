@@ -275,6 +275,7 @@ def failure_frame(response: Response, outcome: WriteOutcome) -> bytes:
         remark = "not stored: leadership changed before the request was replicated"
     else:
         code = ResponseCode.OUTCOME_UNKNOWN if response.is_trimq else ResponseCode.SYSTEM_ERROR
+        ext |= Reason.OUTCOME_UNKNOWN.ext
         remark = "outcome unknown: the request was not confirmed in time and may be stored; retry the same request"
     return encode_response(response.opaque, response.serialize, int(code), ext, remark)
 

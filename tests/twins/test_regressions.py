@@ -146,6 +146,13 @@ EXAMPLES = {
     "cancellation fails in a short outage": program(
         TWO, TASK, Outage(after_s=7, how="stop", seconds=5), Pause(count=3)
     ),
+    "push retry is stored and also runs locally": program(
+        Layout("raft"),
+        PUSH,
+        Send(count=8, takes_s=0.2, behaviour="fails twice"),
+        LoseLeader(after_s=0.1, how="fail writes", seconds=6),
+        Wait(),
+    ),
     "idempotent sends stay with the former queues": program(
         ONE,
         POP_BY_KEY,
