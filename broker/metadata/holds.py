@@ -33,6 +33,8 @@ class Loan(Struct, frozen=True, kw_only=True, omit_defaults=True):
     running: tuple[int, ...] = ()
     finished: tuple[int, ...] = ()
     """Those that it has finished since, until a holder's progress includes them."""
+    attempts: tuple[tuple[int, int], ...] = ()
+    """Those that it has given back after a failure, each with the number of its next attempt, for as long."""
 
     def running_at(self, now_ms: int) -> tuple[int, ...]:
         return self.running if now_ms < self.until_ms else ()
@@ -72,7 +74,9 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
         if not self.loans:
             return self.progress
         by_lenders = [(offset, offset + 1) for loan in self.loans for offset in loan.finished]
-        return replace(self.progress, finished=union([*self.progress.finished, *by_lenders]))
+        finished = union([*self.progress.finished, *by_lenders])
+        highest = dict(sorted([*self.progress.attempts, *(pair for loan in self.loans for pair in loan.attempts)]))
+        return replace(self.progress, finished=finished, attempts=tuple(highest.items()))
 
     def renewed(self, now_ms: int) -> Hold:
         """Return this hold for another replica group, whose clock differs."""

@@ -153,6 +153,19 @@ EXAMPLES = {
         LoseLeader(after_s=0.1, how="fail writes", seconds=6),
         Wait(),
     ),
+    "failure of a lent message is not counted": program(
+        TWO, PUSH, Send(count=4, takes_s=30, behaviour="fails twice"), Outage(after_s=5, how="power", seconds=40)
+    ),
+    "loan times out in an outage": Program(
+        Layout(accounts=True),
+        (Service("push", topic="in one group", has_output=True),),
+        (
+            Send(count=8, takes_s=30, apart_s=0.01),
+            AddWorker(),
+            Outage(after_s=0.02, group=None, how="fail writes", seconds=100),
+        ),
+        seed=68449,
+    ),
     "idempotent sends stay with the former queues": program(
         ONE,
         POP_BY_KEY,

@@ -35,6 +35,7 @@ from trimq.wire.body.holds import (
     CHANGES_MAX,
     NO_PROGRESS,
     PAIRS_MAX,
+    RENEW_S,
     STARTED_MAX,
     HoldChange,
     HoldRequest,
@@ -47,12 +48,10 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
-__all__ = ["RENEW_S", "RETRY_S", "Holds", "Taken"]
+__all__ = ["FORGET_S", "RETRY_S", "Holds", "Taken"]
 
 log = library_log(__name__)
 
-RENEW_S = 20.0
-"""How often a hold is mentioned even if nothing has changed. That is also how a consumer learns that it has lost it."""
 RETRY_S = 0.5
 """The pause after a failed commit. A crash would repeat all that was finished during an outage."""
 RELEASE_S = 120.0
@@ -117,8 +116,8 @@ class Holds:
         borrows: bool = False,
     ) -> None:
         self.running_in: Callable[[QueueLease], Collection[int]] = lambda _lease: ()
-        self.loans_changed: Callable[[QueueLease], None] = lambda _: None
-        """Called when some of a lease's borrowed messages may have been finished or given back."""
+        self.loans_changed: Callable[[QueueLease, QueueProgress], None] = lambda _lease, _news: None
+        """Called with what has become of a lease's borrowed messages."""
         self._borrows = borrows
         self.offsets = OffsetStore(BrokerApi(instance), consumer_group, self._uid_of)
         """Commits the offsets of the queues that are not held."""
@@ -259,13 +258,13 @@ class Holds:
             self.check_soon(queues)
 
     def _queues(self) -> list[Queue]:
-        releases = (queue for queue in self._releases if self._is_recent(queue) or self._is_routed(queue))
+        releases = (queue for queue in self._releases if self._is_recent(queue) or self.is_routed(queue))
         return [*self._readers, *releases]
 
     def _is_recent(self, released: Queue) -> bool:
         return anyio.current_time() < self._released_at[released] + RELEASE_S
 
-    def _is_routed(self, queue: Queue) -> bool:
+    def is_routed(self, queue: Queue) -> bool:
         """Return False if a queue's replica group is known to be down, or to be removed."""
         routes = self._instance.routes
         route = routes.known(queue.topic)
@@ -316,7 +315,7 @@ class Holds:
     async def commit(self) -> bool:
         """Store the progress that has changed, and return whether it is stored. Other queues are not waited for."""
         changed = [queue for queue, reader in self._readers.items() if self._has_changed(queue, reader)]
-        changed += [queue for queue in self._releases if queue in self._unstored and self._is_routed(queue)]
+        changed += [queue for queue in self._releases if queue in self._unstored and self.is_routed(queue)]
         for _ in range(COMMIT_ATTEMPTS):
             failures, is_accepted = await self._store(changed)
             if not failures:
@@ -441,8 +440,7 @@ class Holds:
             self.offsets.assume(queue, claim.confirmed)
         if result.status == "held" and self._readers[queue].lease.history.lent:
             claim.inherited = tuple((dict(claim.inherited) | dict(result.stamps)).items())
-            self._readers[queue].lease.history.learn(result.progress)
-            self.loans_changed(self._readers[queue].lease)
+            self.loans_changed(self._readers[queue].lease, result.progress)
 
     def _not_held(self, queue: Queue, change: HoldChange, result: HoldResult | None) -> None:
         """Record that a change had no effect. Without a result, an existing hold remains, and is updated later."""
@@ -481,10 +479,6 @@ class Holds:
             )
         self._releases[queue], self._released_at[queue] = change, anyio.current_time()
         return change.serial
-
-    def is_release_waiting(self, queue: Queue) -> bool:
-        """Return whether a queue's release is not stored, because its replica group is down."""
-        return queue in self._releases and not self._is_routed(queue)
 
     async def settle(self, lease: QueueLease, loan: int, progress: QueueProgress) -> bool:
         """Report on a loan, and return whether the broker still has it. Raises `TrimqError`."""

@@ -1,24 +1,24 @@
 """The messages that still run at a push consumer after it has released their queue.
 
 The release lists them as *lent*, and the queue's next holder neither runs them nor commits past them. The lender
-reports each as finished, or gives it back. A loan that is not renewed ends, and the holder then runs its messages.
+reports each as finished or failed, or gives it back. A loan that is not renewed ends, and the holder then runs
+its messages.
 """
 
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from dataclasses import dataclass
 
 import anyio
 
-from trimq.client.holds import RENEW_S, RETRY_S, Holds
+from trimq.client.holds import FORGET_S, RETRY_S, Holds
 from trimq.client.offset_store import PARALLEL
 from trimq.client.queue_reader import QueueLease
 from trimq.client.queue_source import QueueSource
 from trimq.client.timing import map_concurrently
 from trimq.errors import TrimqError
-from trimq.wire.body.holds import LOAN_S, QueueProgress, union
+from trimq.wire.body.holds import RENEW_S, QueueProgress, union
 
 __all__ = ["Loan", "Loans"]
 
@@ -77,23 +77,34 @@ class Loans:
         return tuple(offset for offset in loan.offsets if offset in running)
 
     async def _report_patiently(self, loan: Loan) -> None:
-        with anyio.move_on_after(LOAN_S) as patience:
+        """Outlast an outage, since the next leader waits for the report."""
+        with anyio.move_on_after(FORGET_S):
             while True:
-                if self._holds.is_release_waiting(loan.lease.reader.queue):  # the loan begins with it
-                    patience.deadline = anyio.current_time() + LOAN_S
-                elif await self._report(loan):
+                if self._holds.is_routed(loan.lease.reader.queue) and await self._report(loan):
                     return
                 await anyio.sleep(RETRY_S)
+        self._give_up(loan)
+
+    def _give_up(self, loan: Loan) -> None:
+        self._open.pop(loan, None)
         facts = {"queue": str(loan.lease.reader.queue), "offsets": loan.offsets}
         log.warning("cannot report on the messages of a released queue, so they may run again", extra=facts)
 
     async def _report(self, loan: Loan) -> bool:
         if loan not in self._open:
             return True
+        running = self._running(loan)
         finished = [(offset, offset + 1) for offset in loan.offsets if loan.lease.process.is_finished(offset)]
-        progress = QueueProgress(finished=union(finished), lent=self._running(loan))
-        with suppress(TrimqError):
-            if not await self._holds.settle(loan.lease, loan.id, progress):
-                self._open.pop(loan, None)  # it has ended, or the group was reset
-            return True
-        return False
+        attempts = tuple(
+            pair for pair in loan.lease.progress().attempts if pair[0] in loan.offsets and pair[0] not in running
+        )
+        progress = QueueProgress(finished=union(finished), attempts=attempts, lent=running)
+        try:
+            is_open = await self._holds.settle(loan.lease, loan.id, progress)
+        except TrimqError as error:
+            if not error.retriable:
+                self._give_up(loan)
+            return False
+        if not is_open:
+            self._open.pop(loan, None)  # it has ended, or the group was reset
+        return True

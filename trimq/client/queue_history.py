@@ -42,10 +42,15 @@ class QueueHistory:
         failures = self.attempts.get(message.offset, 1) - 1
         return replace(message, attempt=message.attempt + failures) if failures > 0 else message
 
-    def learn(self, news: QueueProgress) -> None:
-        """Take in what has become of the lent messages."""
+    def learn(self, news: QueueProgress) -> set[int]:
+        """Take in what has become of the lent messages, and return those that have failed."""
+        failed = {
+            at: attempt for at, attempt in news.attempts if at in self.lent and attempt > self.attempts.get(at, 1)
+        }
+        self.attempts |= failed
         self.inherited = union([*self.inherited, *news.finished])
         self.lent &= frozenset(news.lent)
+        return set(failed)
 
     def failed(self, offset: int) -> None:
         """Count an attempt that has failed in place."""

@@ -32,7 +32,7 @@ from trimq.message.names import retry_topic
 from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.properties import RETRIED_DLQ
 from trimq.message.retry import DELAY_MAX_S, Failure, RetryPolicy
-from trimq.wire.body.holds import Delay, includes
+from trimq.wire.body.holds import Delay, QueueProgress, includes
 
 __all__ = ["Pushed", "QueueDelivery", "QueueSource"]
 
@@ -156,12 +156,14 @@ class QueueSource:
         lane = lease.reader.queue if self.options.ordered else None
         self._runner.add({QueueDelivery(self, lease, message, lane): message for message in messages})
 
-    def _loans_changed(self, lease: QueueLease) -> None:
+    def _loans_changed(self, lease: QueueLease, news: QueueProgress) -> None:
+        failed = lease.history.learn(news)
         for offset in sorted(lease.borrowed.keys() - lease.history.lent):
             message = lease.borrowed.pop(offset)
             if includes(lease.history.inherited, offset):
                 self.finished(lease, message)
             elif not lease.is_over:
+                message = replace(message, attempt=message.attempt + (offset in failed))
                 self._runner.add({QueueDelivery(self, lease, message, None): message})
 
     def probed(self) -> None:

@@ -35,7 +35,16 @@ from broker.metadata.retry_topics import named_owner, pop_retries
 from broker.metadata.skips import NO_SKIPS, SKIPS, Cause, Skip, Skips, gaps, runs
 from broker.topics.chained import ChainedQueue
 from trimq.message.names import is_retry
-from trimq.wire.body.holds import COPIED_PAIRS_MAX, NO_PROGRESS, PAIRS_MAX, Delay, QueueProgress, includes, union
+from trimq.wire.body.holds import (
+    COPIED_PAIRS_MAX,
+    NO_PROGRESS,
+    PAIRS_MAX,
+    RENEW_S,
+    Delay,
+    QueueProgress,
+    includes,
+    union,
+)
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -94,6 +103,7 @@ class Cursors(Component):
         self._queues = queues
         self._copied_in_term = CopiedDeliveries()
         """Below level 7, the log does not record these."""
+        self._leads_since = 0.0
         queues.on_arrived.append(self._arrived)
 
     def at(self, gid: int, key: int) -> Cursor:
@@ -139,6 +149,10 @@ class Cursors(Component):
     def steady_time(self) -> int:
         """Return the time at which leases end."""
         return self._admission.steady_time()
+
+    def loan_time(self) -> int:
+        """Return the time up to which loans have timed out. None has until its lender could reach this leader."""
+        return self.steady_time() if trio.current_time() >= self._leads_since + RENEW_S else 0
 
     def log_time_of(self, steady_ms: int) -> int:
         if not self._admission.clock_shift_ms():
@@ -252,6 +266,7 @@ class Cursors(Component):
 
     @on_term_begin
     def begin_term(self) -> None:
+        self._leads_since = trio.current_time()
         if self._admission.admitting:
             self._copied_in_term = CopiedDeliveries(since_ms=self._admission.log_time())
 
@@ -482,7 +497,7 @@ class Cursor:
     def lent(self) -> tuple[int, ...]:
         """The messages that still run at push consumers which have released the queue."""
         hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
-        return hold.lent(self._all.steady_time()) if hold is not None and hold.loans else ()
+        return hold.lent(self._all.loan_time()) if hold is not None and hold.loans else ()
 
     @property
     def pushed_to(self) -> dict[int, str]:
@@ -491,7 +506,7 @@ class Cursor:
         if hold is None:
             return {}
         own = (*hold.started, self.pushed.running) if hold.client and not hold.is_abandoned else ()
-        lent = {at: loan.client for loan in hold.loans for at in loan.running_at(self._all.steady_time())}
+        lent = {at: loan.client for loan in hold.loans for at in loan.running_at(self._all.loan_time())}
         return {at: hold.client for at in own if at is not None} | lent
 
     def failures(self, offsets: Sequence[int]) -> dict[int, int]:

@@ -6,7 +6,7 @@
   read or sent back. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
 - A *release* stores the same, and frees the queue. The messages that still run stay with the consumer, as a *loan*.
   A consumer that cannot borrow them is refused until that ends.
-- A *settle* renews a loan, and says which of its messages are finished or given back. A keep learns that.
+- A *settle* renews a loan, and says which of its messages are finished, failed or given back. A keep learns that.
 - A change that arrives after its consumer's release or refusal does not acquire the queue, since nobody would read it.
   Only the leader that has seen the release or refusal can tell.
 
@@ -56,6 +56,8 @@ class QueueFacts(NamedTuple):
     """Those of the change and the hold whose copies a failure could still lose. The next holder inherits them."""
     now_ms: int = 0
     """The steady time."""
+    loan_time: int = 0
+    """The time up to which loans have timed out."""
 
 
 class Decision(NamedTuple):
@@ -84,7 +86,7 @@ def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decis
         return Decision(HoldResult(mq=change.mq, status="refused", holder=hold.client))
     if change.action != "take":
         return _store(request, change, hold, facts)
-    if facts.is_overtaken or facts.is_in_ordered_pop or (hold.lent(facts.now_ms) and not request.borrows):
+    if facts.is_overtaken or facts.is_in_ordered_pop or (hold.lent(facts.loan_time) and not request.borrows):
         return Decision(HoldResult(mq=change.mq, status="refused"))
     return _take(request, change, hold, facts)
 
@@ -110,7 +112,7 @@ def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFact
         progress=progress,
         started=(),
     )
-    progress = replace(progress, lent=hold.lent(facts.now_ms))
+    progress = replace(progress, lent=hold.lent(facts.loan_time))
     result = HoldResult(
         mq=change.mq, status="held", resets=hold.resets, offset=facts.committed, progress=progress, stamps=facts.stamps
     )
@@ -137,7 +139,7 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         return Decision(result, hold)
     if _is_outdated(change, hold, facts):
         if change.action == "keep":
-            progress = replace(hold.progress_at(facts.committed), lent=hold.lent(facts.now_ms))
+            progress = replace(hold.progress_at(facts.committed), lent=hold.lent(facts.loan_time))
             result = replace(
                 result, status="moved", offset=facts.committed or 0, progress=progress, stamps=facts.stamps
             )
@@ -145,7 +147,7 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
     offset = change.offset
     if not facts.may_lower:
         offset = max(offset, facts.committed or 0)
-    progress, loans = replace(change.progress, lent=()), _still_needed(hold.loans, change, facts.now_ms)
+    progress, loans = replace(change.progress, lent=()), _still_needed(hold.loans, change, facts.loan_time)
     if change.action == "release" and change.progress.lent and not is_repeat:
         loan = Loan(client=request.clientId, token=request.token, serial=change.serial, until_ms=facts.now_ms + LOAN_MS)
         loans += (replace(loan, running=change.progress.lent),)
@@ -153,19 +155,31 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
     hold = replace(hold, started=change.started if change.action == "keep" else ())
     if change.action == "keep" and loans:
         finished = union([(at, at + 1) for loan in loans for at in loan.finished])
-        news = QueueProgress(finished=finished, lent=hold.lent(facts.now_ms))
+        attempts = tuple(sorted(pair for loan in loans for pair in loan.attempts))
+        news = QueueProgress(finished=finished, attempts=attempts, lent=hold.lent(facts.loan_time))
         result = replace(result, progress=news, stamps=facts.stamps)
     return Decision(result, hold, offset)
 
 
-def _still_needed(loans: tuple[Loan, ...], change: HoldChange, now_ms: int) -> tuple[Loan, ...]:
-    """Return the loans without what has timed out, and without what the holder knows to be finished."""
+def _still_needed(loans: tuple[Loan, ...], change: HoldChange, loan_time: int) -> tuple[Loan, ...]:
+    """Return the loans without what has timed out, and without the outcomes that the holder knows."""
+    attempts = dict(change.progress.attempts)
 
-    def unknown(offsets: tuple[int, ...]) -> tuple[int, ...]:
-        return tuple(at for at in offsets if at >= (change.offset or 0) and not includes(change.progress.finished, at))
+    def is_open(at: int) -> bool:
+        return at >= (change.offset or 0) and not includes(change.progress.finished, at)
 
-    left = (replace(loan, running=loan.running_at(now_ms), finished=unknown(loan.finished)) for loan in loans)
-    return tuple(loan for loan in left if loan.running or loan.finished)
+    left = (
+        replace(
+            loan,
+            running=loan.running_at(loan_time),
+            finished=tuple(filter(is_open, loan.finished)),
+            attempts=tuple(
+                (at, attempt) for at, attempt in loan.attempts if is_open(at) and attempt > attempts.get(at, 1)
+            ),
+        )
+        for loan in loans
+    )
+    return tuple(loan for loan in left if loan.running or loan.finished or loan.attempts)
 
 
 def _settle(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decision:
@@ -175,10 +189,12 @@ def _settle(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Deci
     if loan is None:
         return Decision(HoldResult(mq=change.mq, status="refused"))
     finished = () if facts.may_lack_copies else change.progress.finished
+    ended = set(loan.running).difference(change.progress.lent)
     settled = replace(
         loan,
-        running=tuple(at for at in loan.running_at(facts.now_ms) if at in change.progress.lent),
+        running=tuple(at for at in loan.running_at(facts.loan_time) if at in change.progress.lent),
         finished=(*loan.finished, *(at for at in loan.running if includes(finished, at))),
+        attempts=(*loan.attempts, *((at, attempt) for at, attempt in change.progress.attempts if at in ended)),
         until_ms=facts.now_ms + LOAN_MS,
     )
     loans = tuple(settled if each is loan else each for each in hold.loans)

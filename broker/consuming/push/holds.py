@@ -258,6 +258,7 @@ class QueueHolds(Component):
             may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
             stamps=self._epochs.at_risk(change.stamps if hold is None else change.stamps + hold.stamps),
             now_ms=self._cursors.steady_time(),
+            loan_time=self._cursors.loan_time(),
         )
 
     def _ops(

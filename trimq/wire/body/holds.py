@@ -21,6 +21,7 @@ __all__ = [
     "LOAN_S",
     "NO_PROGRESS",
     "PAIRS_MAX",
+    "RENEW_S",
     "STARTED_MAX",
     "Delay",
     "HoldChange",
@@ -41,8 +42,10 @@ PAIRS_MAX: Final = 1_024
 """The most finished ranges and attempts in one request, and so in one queue."""
 COPIED_PAIRS_MAX: Final = 20_480
 """The most in a position that is copied. That is enough for all that a pop group can have in flight."""
-LOAN_S: Final = 60.0
-"""The timeout of a loan. Its consumer renews it every 20 s, and may have left the group."""
+RENEW_S: Final = 20.0
+"""How often a consumer mentions a hold or a loan if nothing has changed. So it also learns that it has lost one."""
+LOAN_S: Final = 3 * RENEW_S
+"""The timeout of a loan. Its consumer may have left the group."""
 
 _Natural: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 62)]
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
