@@ -11,7 +11,7 @@ import trimq.blocking
 from tests.backup.conftest import CONFIG
 from tests.backup.support import bodies, run
 from tests.support.ports import free_port
-from trimq.admin.topics import topic_table
+from trimq.admin.topic_requests import topic_table
 from trimq.backup import save
 from trimq.backup.mirror import Mirror
 from trimq.client.requests import BrokerApi

@@ -24,7 +24,7 @@ from tests.backup.conftest import CONFIG
 from tests.backup.support import bodies, record, run, write_topic
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.support.ports import free_port
-from trimq.admin.topics import not_drained
+from trimq.admin.topic_requests import not_drained
 from trimq.backup import archive
 from trimq.backup.archive import load
 from trimq.message.compression import compress

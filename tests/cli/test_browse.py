@@ -14,7 +14,7 @@ from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.support import World, open_local
 from tests.cli.helpers.operators import reported, run, sent
 from trimq.admin.session import Session
-from trimq.admin.topics import forget_topic
+from trimq.admin.topic_requests import forget_topic
 from trimq.remoting.client import open_remoting_client
 
 Names = Callable[[str], str]

@@ -10,7 +10,7 @@ from typing import Literal
 from msgspec import structs
 
 from trimq.admin.session import Session, if_supported, in_parallel
-from trimq.admin.topics import topic_table
+from trimq.admin.topic_requests import topic_table
 from trimq.errors import BrokerError
 from trimq.message.lite import BIND_TOPIC
 from trimq.message.names import retry_topic

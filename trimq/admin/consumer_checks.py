@@ -23,7 +23,7 @@ from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.task_checks import named_alike, of_task, read_tasks
-from trimq.admin.topics import counted
+from trimq.admin.topic_requests import counted
 from trimq.env import Clock
 from trimq.errors import TrimqError
 from trimq.message.names import GIVEN_UP_TOPIC, is_derived

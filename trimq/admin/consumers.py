@@ -17,7 +17,7 @@ from trimq.admin.base import AdminBase
 from trimq.admin.replica_groups import is_trimq
 from trimq.admin.session import Changes, Outcome, Session, if_supported, in_parallel, leaders, optional, strict
 from trimq.admin.times import utc
-from trimq.admin.topics import counted, delete_at, known_route, queue_offsets, readers_of
+from trimq.admin.topic_requests import counted, delete_at, known_route, queue_offsets, readers_of
 from trimq.client.connection import refusal
 from trimq.client.model import Position, Queue, Start, to_ms
 from trimq.client.requests import ANONYMOUS, BrokerApi

@@ -33,14 +33,8 @@ from trimq.admin.messages import FOREVER_MS, read_page, require_continued
 from trimq.admin.redriven import redrive_marks, redrive_progress
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
-from trimq.admin.topics import (
-    QueueRange,
-    queue_offsets,
-    queue_ranges,
-    report_unreadable,
-    topic_table,
-    unreadable_queues,
-)
+from trimq.admin.topic_requests import queue_offsets, topic_table
+from trimq.admin.topics import QueueRange, queue_ranges, report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, unacknowledged
 from trimq.client.encoding import key_tuple, prepare_stored
 from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms

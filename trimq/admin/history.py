@@ -15,7 +15,7 @@ import anyio
 
 from trimq.admin.base import AdminBase
 from trimq.admin.session import Session, in_parallel
-from trimq.admin.topics import queue_offsets, topic_table
+from trimq.admin.topic_requests import queue_offsets, topic_table
 from trimq.client.encoding import BODY_BYTES_MAX, is_postponed, prepare
 from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.requests import BrokerApi

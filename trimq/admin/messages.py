@@ -24,7 +24,8 @@ from trimq.admin.consumers import connected, progress_at
 from trimq.admin.job_states import JobQuery
 from trimq.admin.redriven import redrive_progress
 from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
-from trimq.admin.topics import readers_of, report_unreadable, unreadable_queues
+from trimq.admin.topic_requests import readers_of
+from trimq.admin.topics import report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.job_status import JobState, JobStatus

@@ -7,7 +7,8 @@ from functools import partial
 
 from trimq.admin.api import Admin
 from trimq.admin.session import Outcome
-from trimq.admin.topics import READ_WRITE, as_edits, not_drained, topic_table
+from trimq.admin.topic_requests import not_drained, topic_table
+from trimq.admin.topics import READ_WRITE, as_edits
 from trimq.errors import BadRequest
 
 __all__ = ["new_topic"]

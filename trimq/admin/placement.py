@@ -16,7 +16,7 @@ import anyio
 from trimq.admin.catalog import NAMED_MAX, copy_catalog, summary, unshared
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
-from trimq.admin.topics import not_drained, queue_offsets, readers_of, topic_table
+from trimq.admin.topic_requests import not_drained, queue_offsets, readers_of, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, GIVEN_UP_TOPIC, check_topic, holds_work, is_derived

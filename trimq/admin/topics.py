@@ -16,6 +16,21 @@ from msgspec.structs import replace
 from trimq.admin.base import AdminBase
 from trimq.admin.session import Changes, Outcome, Session, all_groups, in_parallel, leader_of, leaders, optional, strict
 from trimq.admin.strict_order import check_keys_may_move
+from trimq.admin.topic_requests import (
+    READ_WRITE,
+    counted,
+    delete_at,
+    forget_topic,
+    header_like,
+    known_route,
+    not_drained,
+    put_config,
+    queue_offsets,
+    readers_of,
+    routed_groups,
+    system_topics,
+    topic_table,
+)
 from trimq.client.connection import ATTEMPT_S
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
@@ -26,11 +41,8 @@ from trimq.message.names import check_topic, group_of_retry, is_derived, is_rese
 from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body import catalog
-from trimq.wire.body.base import decode_body
-from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS
-from trimq.wire.body.route import TopicList, TopicRouteData
-from trimq.wire.body.stats import BrokerStatsData, TopicOffset, TopicStatsTable, TopicTotals
+from trimq.wire.body.stats import TopicTotals
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
@@ -39,15 +51,11 @@ from trimq.wire.body.topic_config import (
     KEEP_TIME,
     KEEP_UNTIL_DONE,
     TopicConfig,
-    TopicConfigTable,
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import (
     CreateTopicHeader,
-    DeleteTopicHeader,
     PurgeTopicHeader,
-    StatsDataHeader,
-    TopicStatsHeader,
 )
 
 __all__ = [
@@ -80,11 +88,8 @@ __all__ = [
     "unreadable_queues",
 ]
 
-READ_WRITE = PERM_READ | PERM_WRITE
 QUEUES_MAX = 65_535
 """A queue id has 16 bits in the log's tables."""
-UNREGISTER_S = 1.0
-"""The time for trimq brokers to unregister a deleted topic from a name server that rejects our own request."""
 _LIMITS_EXPECTED = "retention requires an age such as 2d or a queue size such as 500MiB"
 
 
@@ -484,7 +489,7 @@ class TopicAdmin(AdminBase):
         for group in groups:
             targets |= await leaders(self.session, cluster, group)
         if attributes and len(targets) > 1:
-            holders = targets.keys() & await _routed_groups(self.session, name)
+            holders = targets.keys() & await routed_groups(self.session, name)
             if holders and len(holders) < len(targets):  # they refuse another kind before any other group gets it
                 await self.session.apply(put, {group: targets[group] for group in sorted(holders)})
         return await self.session.apply(put, targets)
@@ -576,7 +581,7 @@ class TopicAdmin(AdminBase):
                 changes["write queues"] = config.writeQueueNums, _checked_queues(write_queues)
             if perm is not None:
                 changes["permission"] = permission_text(config.perm), permission_text(perm)
-            header = _header_like(config, queues, write_queues, perm, attributes)
+            header = header_like(config, queues, write_queues, perm, attributes)
             holders = (each for each in targets if each not in unrouted or configs.get(each, True))
             header = header if broker else replace(header, groups=",".join(holders), only=only)
             await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
@@ -643,7 +648,7 @@ class TopicAdmin(AdminBase):
     async def delete_topic(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[Outcome]:
         """Delete a topic with its messages and its consumers' offsets. Raises `NoRoute` if it does not exist."""
         # An interrupted deletion may have left a replica group's queues in a name server.
-        holders = await self._holders(name, cluster, broker, listed=await _routed_groups(self.session, name))
+        holders = await self._holders(name, cluster, broker, listed=await routed_groups(self.session, name))
         queues_stay = bool(broker) and len(holders) == 1 and await self._check_separable(name, holders)
         outcomes = await self.session.apply(partial(delete_at, self.session, name, unless_pending=queues_stay), holders)
         left = await self.session.read_each(partial(queue_offsets, self.session, name), holders)
@@ -709,20 +714,6 @@ class TopicAdmin(AdminBase):
         return holders
 
 
-async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
-    """Return the replica groups that are not drained.
-
-    Every replica group has a topic of its own name, which is read-only if the group is drained.
-    """
-    routes = {group: await session.route(group) for group in sorted(groups)}
-    return [
-        group
-        for group, route in routes.items()
-        if route is None
-        or not any(each.brokerName == group and each.perm & READ_WRITE == PERM_READ for each in route.queueDatas)
-    ]
-
-
 def topic_attributes(
     *,
     priority: bool = False,
@@ -761,16 +752,6 @@ def _no_topic(name: str) -> NoRoute:
     return NoRoute(f"topic {name} does not exist", advice="check the name")
 
 
-async def _routed_groups(session: Session, topic: str) -> set[str]:
-    """Return the replica groups for which any name server that responds lists a topic."""
-    found: set[str] = set()
-    for address in session.namesrvs:
-        with suppress(TrimqError):
-            if (route := await session.route(topic, at=address)) is not None:
-                found.update(queues.brokerName for queues in route.queueDatas)
-    return found
-
-
 def _checked_queues(count: object) -> int:
     if not isinstance(count, int) or not 0 < count <= QUEUES_MAX:
         raise BadRequest(f"queues must be an integer between 1 and {QUEUES_MAX}, got {count!r}")
@@ -786,49 +767,6 @@ def topic_kind(topic: str) -> str:
 
 def permission_text(perm: int) -> str:
     return "+".join(word for word, bit in (("read", PERM_READ), ("write", PERM_WRITE)) if perm & bit) or "none"
-
-
-async def topic_table(session: Session, address: str) -> TopicConfigTable:
-    """Return all topics of one broker."""
-    return TopicConfigTable.from_json((await session.request(address, RequestCode.GET_ALL_TOPIC_CONFIG)).body)
-
-
-async def system_topics(session: Session, address: str) -> list[str]:
-    """Return one broker's system topics."""
-    response = await session.request(address, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
-    return TopicList.from_json(response.body).topicList
-
-
-async def put_config(
-    session: Session,
-    address: str,
-    config: TopicConfig,
-    *,
-    queues: int | None = None,
-    write_queues: int | None = None,
-    perm: int | None = None,
-    attributes: str = "",
-    force: bool = False,
-) -> None:
-    """Write a topic's `config` to one broker, overridden by the other arguments.
-
-    `attributes` is a list of edits. `force` allows queues that cannot be read.
-    """
-    header = replace(_header_like(config, queues, write_queues, perm, attributes), force=force or None)
-    await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
-
-
-def _header_like(
-    config: TopicConfig, queues: int | None, write_queues: int | None, perm: int | None, attributes: str
-) -> CreateTopicHeader:
-    read, write = queues or config.readQueueNums, write_queues or queues or config.writeQueueNums
-    header = CreateTopicHeader.like(config, read, write, config.perm if perm is None else perm)
-    return replace(header, attributes=attributes)
-
-
-async def delete_at(session: Session, topic: str, address: str, *, unless_pending: bool = False) -> None:
-    header = DeleteTopicHeader(topic=topic, unless_pending=unless_pending)
-    await session.request(address, RequestCode.DELETE_TOPIC_IN_BROKER, header.to_ext())
 
 
 async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | None = None) -> list[QueueRange]:
@@ -854,65 +792,3 @@ def report_unreadable(queue: Queue) -> None:
     with optional(queue.group):
         advice = f"run trimq topic update {queue.topic} --permission read-write, or check brokerPermission"
         raise NoRoute(f"queue {queue} has messages, but is not readable", advice=advice)
-
-
-async def known_route(session: Session, topic: str) -> TopicRouteData:
-    route = await session.route(topic)
-    if route is None:
-        await session.require_all(topic=topic)
-        raise NoRoute(
-            f"topic {topic} does not exist, or none of its brokers is running",
-            advice="see trimq topic list",
-        )
-    return route
-
-
-async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[str]:
-    """Remove a topic that no broker has any more from the name servers, and return the errors.
-
-    trimq brokers unregister a deleted topic themselves, but Apache RocketMQ brokers do not.
-    """
-    still: list[str] = []
-    for address in session.namesrvs:
-        try:
-            route = await session.route(topic, at=address)
-            if route is not None and {queues.brokerName for queues in route.queueDatas} <= deleted:
-                await session.request(address, RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
-        except TrimqError as error:
-            await anyio.sleep(UNREGISTER_S)
-            with suppress(TrimqError):
-                if await session.route(topic, at=address) is None:
-                    continue
-            still.append(str(error))
-    return still
-
-
-async def readers_of(session: Session, topic: str, address: str) -> list[str]:
-    """Return the consumer groups that subscribe to a topic or have offsets in it, at one broker."""
-    ext = TopicStatsHeader(topic=topic).to_ext()
-    response = await session.request(address, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, ext)
-    return sorted(decode_body(response.body, dict[str, list[str]]).get("groupList", []))
-
-
-async def queue_offsets(session: Session, topic: str, address: str) -> Mapping[MQ, TopicOffset] | None:
-    """Return the offsets of a topic's queues at one broker, or None if the broker does not have the topic."""
-    response = await session.request(
-        address,
-        RequestCode.GET_TOPIC_STATS_INFO,
-        TopicStatsHeader(topic=topic).to_ext(),
-        ok=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST),
-    )
-    return TopicStatsTable.from_json(response.body).offsetTable if response.code == ResponseCode.SUCCESS else None
-
-
-async def counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
-    """Return a counter's current rate per second and its total for the last day, summed over these brokers."""
-    ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
-    rate, day = 0.0, 0
-    for address in addresses:
-        response = await session.request_optional(address, RequestCode.VIEW_BROKER_STATS_DATA, ext)
-        if response is not None:
-            reported = BrokerStatsData.from_json(response.body)
-            rate += reported.statsMinute.tps
-            day += reported.statsDay.sum
-    return rate, day

@@ -16,7 +16,7 @@ import msgspec
 from trimq.admin.messages import transactions_at
 from trimq.admin.replica_groups import is_trimq, stats_at
 from trimq.admin.session import if_supported, in_parallel
-from trimq.admin.topics import queue_offsets
+from trimq.admin.topic_requests import queue_offsets
 from trimq.client.client import Client
 from trimq.client.model import Queue
 from trimq.client.pull_consumer import PullConsumer

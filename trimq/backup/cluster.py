@@ -21,7 +21,7 @@ from trimq.admin.history import schedules_at
 from trimq.admin.placement import Placement, even_shares, not_drained
 from trimq.admin.replica_groups import ClusterGroup, is_trimq
 from trimq.admin.session import Session, if_supported
-from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
+from trimq.admin.topic_requests import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, group_is_down

@@ -29,7 +29,7 @@ import msgspec
 import trimq
 from trimq.admin.consumers import copy_changes
 from trimq.admin.history import Schedule
-from trimq.admin.topics import queue_offsets, topic_table
+from trimq.admin.topic_requests import queue_offsets, topic_table
 from trimq.admin.waiting import Waiting
 from trimq.backup.catalog import (
     ACCOUNTS,

@@ -22,7 +22,7 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.admin.topics import topic_table
+from trimq.admin.topic_requests import topic_table
 from trimq.admin.waiting import Waiting
 from trimq.backup.archive import (
     ACCOUNTS_FILE,

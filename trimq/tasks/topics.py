@@ -158,7 +158,7 @@ class DeclaredTopic:
             log.warning("a job is stored, but may expire", extra={"topic": self._spec.name, "error": error})
 
     async def _check(self, group: str) -> None:
-        from trimq.admin.topics import put_config  # only a program with tasks loads the admin library
+        from trimq.admin.topic_requests import put_config  # only a program with tasks loads the admin library
 
         spec, session = self._spec, self._client.admin.session
         response = await session.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": spec.name})

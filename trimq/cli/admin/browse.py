@@ -18,7 +18,7 @@ import trimq
 from trimq.admin.api import Admin
 from trimq.admin.messages import known_queue
 from trimq.admin.session import all_groups, require_all
-from trimq.admin.topics import known_route
+from trimq.admin.topic_requests import known_route
 from trimq.cli.admin.common import with_admin
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, read_time, run_async
 from trimq.cli.shared.messages import fields, stamp

@@ -11,7 +11,8 @@ from trimq.admin.api import Admin
 from trimq.admin.placement import not_drained
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.times import utc
-from trimq.admin.topics import known_route, permission_text, topic_kind
+from trimq.admin.topic_requests import known_route
+from trimq.admin.topics import permission_text, topic_kind
 from trimq.cli.admin.common import (
     broker_option,
     cluster_option,
