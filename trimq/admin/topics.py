@@ -590,10 +590,14 @@ class TopicAdmin(AdminBase):
         targets = await leaders(self.session, cluster, broker, topic=name)
         if not broker and (route := await self.session.route(name)) is not None:
             routed = {each.brokerName for each in route.queueDatas}
-            with anyio.move_on_after(ATTEMPT_S), suppress(TrimqError):  # a group that has just started registers later
-                others = {group: at for group, at in targets.items() if group not in routed and at != group}
-                found = await self.session.read_each(partial(queue_offsets, self.session, name), others)
-                routed |= {group for group, queues in found.items() if queues is not None}
+
+            async def probe(group: str) -> None:
+                """A replica group that has just started registers its topics later."""
+                with anyio.move_on_after(ATTEMPT_S), suppress(TrimqError):
+                    if await queue_offsets(self.session, name, self.session.target(group, targets[group])) is not None:
+                        routed.add(group)
+
+            await in_parallel([group for group, at in targets.items() if group not in routed and at != group], probe)
             # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
             unrouted |= targets.keys() - routed
