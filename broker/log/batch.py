@@ -348,6 +348,8 @@ class Term:
         """Start a term whose entries follow `last`."""
         self.term = term
         self.view = view
+        self.inherited_ms = view.log_time
+        """The log time of the last entry before this term."""
         self.commits = commits
         self.response_tracker = response_tracker
         self.batches = BatchQueue(

@@ -9,6 +9,9 @@ import trio
 
 from tests.client.helpers.clusters import in_cluster
 from tests.position.consumers import running
+from tests.support.bugs import run_simulation
+from tests.twins.cluster import SETTINGS, Cluster
+from tests.twins.program import Layout
 from trimq import Message, Retry, Start, Suspend
 
 SLOW_S = 100
@@ -61,9 +64,9 @@ class Team:
             queues = await producer.queues("t")
             for queue in queues:
                 for text in texts:
-                    await producer.send(Message.of("t", f"{text} {queue.id}"), queue=queue)
+                    await producer.send(Message.of("t", f"{text} {queue}"), queue=queue)
         await trio.sleep(2)
-        return [f"{text} {queue.id}" for queue in queues for text in texts]
+        return [f"{text} {queue}" for queue in queues for text in texts]
 
 
 async def nothing(team): ...
@@ -136,6 +139,46 @@ def test_a_member_that_cannot_borrow_waits(mode):
             nursery.cancel_scope.cancel()
 
     scenario()
+
+
+@pytest.mark.parametrize("seconds", [70, 80, 90])  # at any phase of the routes' refresh
+def test_loans_outlast_an_outage_of_their_replica_group(seconds):
+    async def scenario(sim):
+        cluster = Cluster(sim, Layout(groups=2))
+        for _ in range(2):
+            await cluster.add_group()
+        await cluster.wait_until_whole()
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            await mq.admin.create_topic("t", queues=2)
+            team = Team(cluster, mq, nursery)
+            await team.join()
+            texts = await team.send("done")
+            await team.join()
+            await trio.sleep(5)
+            (machine,) = cluster.machines["broker-b"]
+            await machine.stop()
+            await trio.sleep(seconds)
+            await machine.start()
+            await trio.sleep(SLOW_S)
+            assert team.runs == Counter(texts)
+            nursery.cancel_scope.cancel()
+
+    run_simulation(scenario, seed=1, settings=SETTINGS)
+
+
+@in_cluster(groups=1)
+async def test_a_loan_that_has_timed_out_does_not_return_with_the_next_leader(cluster, mq):
+    async with trio.open_nursery() as nursery:
+        team = Team(cluster, mq, nursery)
+        await team.join()
+        await team.send("done")
+        await team.stop(0)
+        await team.kill(0)
+        await team.join("pop")
+        await trio.sleep(SLOW_S)
+        await the_leader_changes(team)
+        assert [team.runs[text] for text in await team.send("quick")] == [1, 1]
+        nursery.cancel_scope.cancel()
 
 
 @in_cluster(groups=1)

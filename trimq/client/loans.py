@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import anyio
 
 from trimq.client.holds import FORGET_S, RETRY_S, Holds
-from trimq.client.offset_store import PARALLEL
+from trimq.client.offset_store import COMMIT_EVERY_S, PARALLEL
 from trimq.client.queue_reader import QueueLease
 from trimq.client.queue_source import QueueSource
 from trimq.client.timing import map_concurrently
-from trimq.errors import TrimqError
+from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.wire.body.holds import RENEW_S, QueueProgress, union
 
 __all__ = ["Loan", "Loans"]
@@ -80,9 +80,9 @@ class Loans:
         """Outlast an outage, since the next leader waits for the report."""
         with anyio.move_on_after(FORGET_S):
             while True:
-                if self._holds.is_routed(loan.lease.reader.queue) and await self._report(loan):
+                if await self._report(loan):
                     return
-                await anyio.sleep(RETRY_S)
+                await anyio.sleep(RETRY_S if self._holds.is_routed(loan.lease.reader.queue) else COMMIT_EVERY_S)
         self._give_up(loan)
 
     def _give_up(self, loan: Loan) -> None:
@@ -101,9 +101,10 @@ class Loans:
         progress = QueueProgress(finished=union(finished), attempts=attempts, lent=running)
         try:
             is_open = await self._holds.settle(loan.lease, loan.id, progress)
-        except TrimqError as error:
-            if not error.retriable:
-                self._give_up(loan)
+        except (BadRequest, Denied):
+            self._give_up(loan)
+            return False
+        except TrimqError:
             return False
         if not is_open:
             self._open.pop(loan, None)  # it has ended, or the group was reset

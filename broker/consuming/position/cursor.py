@@ -151,8 +151,10 @@ class Cursors(Component):
         return self._admission.steady_time()
 
     def loan_time(self) -> int:
-        """Return the time up to which loans have timed out. None has until its lender could reach this leader."""
-        return self.steady_time() if trio.current_time() >= self._leads_since + RENEW_S else 0
+        """Return the time up to which loans have timed out. After a leader change, it waits for their renewals."""
+        if trio.current_time() < self._leads_since + RENEW_S:
+            return self._admission.leader_term.leading.inherited_ms
+        return self.steady_time()
 
     def log_time_of(self, steady_ms: int) -> int:
         if not self._admission.clock_shift_ms():
