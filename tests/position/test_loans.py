@@ -141,8 +141,10 @@ def test_a_member_that_cannot_borrow_waits(mode):
     scenario()
 
 
-@pytest.mark.parametrize("seconds", [70, 80, 90])  # at any phase of the routes' refresh
-def test_loans_outlast_an_outage_of_their_replica_group(seconds):
+@pytest.mark.parametrize("seconds", [76, 86, 96])  # at any phase of the routes' refresh
+def test_loans_outlast_an_outage_of_their_replica_group(seconds, monkeypatch):
+    monkeypatch.setitem(globals(), "SLOW_S", 200)
+
     async def scenario(sim):
         cluster = Cluster(sim, Layout(groups=2))
         for _ in range(2):
