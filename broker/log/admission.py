@@ -18,6 +18,7 @@ Guarantees:
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +27,7 @@ import trio
 from broker.log.charging import with_charges
 from broker.log.leader_term import AdmissionConfig, LeaderTerm, LogReader, as_callback
 from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_deleted_ids, with_resets
-from broker.log.requests import PutMessage, Refused, Response, no_such_queue, plain_ok
+from broker.log.requests import PutMessage, Refused, Response, no_such_queue, plain_ok, responding
 from broker.log.sends import Sends
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
@@ -43,10 +44,21 @@ if TYPE_CHECKING:
     from broker.metadata.state import GroupState
     from trimq.env import Clock
 
-__all__ = ["Admission"]
+__all__ = ["Admission", "Pace"]
 
 CHANGES_AT_ONCE = 256
 """`apply_each` waits for a commit after this many changes, which lets other requests run."""
+
+
+class Pace(enum.Enum):
+    """When ops are written, and their responses sent."""
+
+    AT_COMMIT = enum.auto()
+    """They form an entry as soon as possible, and the responses follow its commit."""
+    LINGERING = enum.auto()
+    """They wait a few milliseconds for another write's entry."""
+    ONCE_APPLIED = enum.auto()
+    """The responses wait until the entry's messages are visible on this replica."""
 
 
 class Admission:
@@ -132,12 +144,13 @@ class Admission:
         settled: Callable[[WriteOutcome], None] | None = None,
         *,
         responses: Sequence[Response] = (),
+        pace: Pace = Pace.AT_COMMIT,
     ) -> None:
         """Write ops in one entry, in order. Raises the same errors as `Sends.put`.
 
         `settled` is called with the outcome of the entry. Each of `responses` is sent, with its `ok_frame` on success.
         """
-        self._put_ops(ops, settled=settled, responses=responses)
+        self._put_ops(ops, settled=settled, responses=responses, pace=pace)
 
     async def apply(self, ops: Sequence[Op]) -> None:
         """Write ops and wait until they are applied on this replica.
@@ -189,6 +202,7 @@ class Admission:
         settled: Callable[[WriteOutcome], None] | None = None,
         applied: Settled | None = None,
         responses: Sequence[Response] = (),
+        pace: Pace = Pace.AT_COMMIT,
     ) -> None:
         term = self.leader_term.leading
         if not ops:
@@ -201,13 +215,18 @@ class Admission:
         if deletes and term.batches.current is not None:
             # An entry's payload is applied before its records, so the topic's records must be in an earlier entry.
             term.batches.close()
-        batch = term.reserve(sum(map(len, encoded)), 0)
+        batch = term.reserve(sum(map(len, encoded)), 0, may_linger=pace is Pace.LINGERING)
+        if not batch.is_due:
+            self.leader_term.lingering.set()
         term.add_ops(batch, ops, encoded)
         if settled is not None:
             batch.callbacks.append(as_callback(settled))
         if applied is not None:
             batch.when_applied.append(applied)
-        batch.responses += [(response, plain_ok(response)) for response in responses if not response.oneway]
+        if pace is Pace.ONCE_APPLIED:
+            batch.when_applied += [responding(response) for response in responses if not response.oneway]
+        else:
+            batch.responses += [(response, plain_ok(response)) for response in responses if not response.oneway]
 
     # --- topics and consumer groups
 
@@ -347,5 +366,6 @@ class Admission:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sends.duplicates.lookups.run)
             nursery.start_soon(self.leader_term.form_for_offsets)
+            nursery.start_soon(self.leader_term.end_lingering)
             nursery.start_soon(self.leader_term.sweep)
             task_status.started()

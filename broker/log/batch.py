@@ -6,6 +6,7 @@ open. Records are packed once and never modified. `BatchQueue` opens, closes and
 - A batch closes at 1 MiB or 1,024 records. A larger request gets a batch of its own, of up to 8 MiB and 65,535 records.
 - The replicator decides when a batch is taken. Requests that arrive meanwhile open a new batch after the closed one.
   Closing fixes the control payload, so the batch's end and all following positions are known.
+- A batch with nothing but acknowledgements that nobody waits for *lingers*, so that they share the next write's entry.
 - An entry never spans segments. A batch that might not fit in the rest of a segment starts after a filler. This is
   decided when its first item arrives. Until a batch closes, upper bounds are used for the size of its control payload.
 
@@ -90,6 +91,7 @@ class OpenBatch:
         "cost",
         "filler",
         "index",
+        "is_due",
         "limit",
         "opened_ms",
         "ops",
@@ -115,6 +117,8 @@ class OpenBatch:
         """The size beyond which no further request is added."""
         self.opened_ms = 0
         """The wall-clock time of its first request."""
+        self.is_due = False
+        """False while it has only ops that may wait for a later request."""
         self.filler = filler
         """Whether a filler precedes it."""
         self.cost = HEADER_BYTES + _PAYLOAD_BYTES
@@ -392,8 +396,11 @@ class Term:
     def _may_shift(self) -> bool:
         return self.view.tables.settings.feature_level >= LEVEL_7
 
-    def reserve(self, size: int, count: int) -> OpenBatch:
-        """Return a batch with capacity for `size` bytes and `count` records. Raises `Refused` or `Overloaded`."""
+    def reserve(self, size: int, count: int, *, may_linger: bool = False) -> OpenBatch:
+        """Return a batch with capacity for `size` bytes and `count` records. Raises `Refused` or `Overloaded`.
+
+        With `may_linger`, the caller has to `hurry` later unless the batch is due.
+        """
         batches, owner = self.batches, self._owner
         # Skip the check while only one batch is open: the amount in flight changes per batch, not per message.
         check_capacity = batches.current is None or batches.closed_bytes
@@ -402,9 +409,19 @@ class Term:
                 raise TooFewInSync(owner.shortage)
             raise Overloaded("the replication backlog is full")
         try:
-            return batches.reserve(size, count)
+            batch = batches.reserve(size, count)
         except TooLarge as problem:
             raise illegal(f"too large for one entry: {problem}") from None
+        if not batch.is_due and (batches.closed_bytes or not may_linger):
+            batch.is_due = True
+            owner.wake()
+        return batch
+
+    def hurry(self) -> None:
+        """Have the open batch taken as soon as possible."""
+        if (batch := self.batches.current) is not None and not batch.is_due:
+            batch.is_due = True
+            self._owner.wake()
 
     def add_ops(self, batch: OpenBatch, ops: Sequence[Op], encoded: Sequence[bytes]) -> None:
         """Add ops to a batch in which capacity was reserved for them."""
@@ -418,7 +435,6 @@ class Term:
         self.view.at_entry(batch.index, batch.position)
         batch.opened_ms = self._clock.wall_ms()
         self.response_tracker.at_entry(batch.position, batch.opened_ms)
-        self._owner.wake()
 
     def _closing(self, batch: OpenBatch, capacity_bytes: int) -> None:
         """Add the steady time and the pending consumer offsets to a batch that is closing."""
@@ -446,6 +462,8 @@ class PendingBatches:
         self._taken: deque[OpenBatch] = deque()
         self._settled: deque[OpenBatch] = deque()
         """Batches that are known to be stored, but not yet applied on this replica."""
+        self.before_take: list[Callable[[OpenBatch], None]] = []
+        """Called with an open batch that has messages, at the last moment at which ops can join them."""
 
     @property
     def unsettled(self) -> bool:
@@ -461,6 +479,12 @@ class PendingBatches:
         term = self.term
         return term is not None and (term.batches.has_work or term.commits.wants_entry)
 
+    def is_due(self) -> bool:
+        if (term := self.term) is None:
+            return False
+        batches = term.batches
+        return bool((batches.current and batches.current.is_due) or batches.closed_bytes or term.commits.wants_entry)
+
     @property
     def full(self) -> bool:
         return self.term is not None and self.term.batches.full
@@ -470,6 +494,9 @@ class PendingBatches:
         assert term is not None, "take() requires has_work()"
         if not term.batches.has_work:
             term.batches.reserve(ROW_BYTES * min(len(term.commits), ROWS_MAX), 0)
+        elif (last := term.batches.current) is not None and last.records and not term.batches.closed_bytes:
+            for join in self.before_take:
+                join(last)
         entries, batch = term.batches.take(prev, commit)
         batch.taken_s, batch.short = now_s, short
         self._taken.append(batch)

@@ -24,6 +24,7 @@ from broker.log.resends import ResponseTracker, TermTails
 from broker.metadata.ops import Op, encode_op, queue_of, tid_of
 from broker.replication.base import NO_LEADER, EntryFate, NotLeading, Overloaded, Shortfall, WriteOutcome
 from broker.replication.receipts import Receipts
+from raft.env import Signal
 from trimq.remoting.server import Replies
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ log = logging.getLogger(__name__)
 
 OFFSETS_DELAY_S: Final = 0.2
 """Delay after which pending consumer offsets get an entry of their own, if no other entry has taken them."""
+LINGER_S: Final = 0.008
+"""How long a lingering batch waits for another write. It may have to wait for the timer of the previous one first."""
 SWEEP_S: Final = 1.5
 """A duplicate of an inherited message times out after one to two of these intervals."""
 
@@ -107,6 +110,8 @@ class LeaderTerm:
         """Each returns ops that precede every request of a term. They are written whatever the backlog."""
         self.readers_of: Callable[[str], Sequence[str]] = lambda _topic: ()
         """Returns the consumer groups whose connected members share a topic's messages."""
+        self.lingering = Signal()
+        """Set when the open batch is not due."""
         self._queues = queues
         self._scanned: LeaderView | None = None
         self._progressed: trio.Event | None = None
@@ -168,6 +173,7 @@ class LeaderTerm:
         for op in (op for source in self.first_ops for op in source()):
             encoded = encode_op(op)
             begun.add_ops(begun.batches.reserve(len(encoded), 0), [op], [encoded])
+        begun.hurry()
 
     def end_term(self) -> None:
         self._scanned = None
@@ -194,6 +200,8 @@ class LeaderTerm:
         for each in self.on_flush:
             each()
         self.flush_offsets()
+        if self.present is not None:
+            self.present.hurry()
 
     def flush_offsets(self) -> None:
         """Form an entry for the offsets that are pending now."""
@@ -258,6 +266,7 @@ class LeaderTerm:
         """Wait until everything now in flight is applied. Return False if the term has ended."""
         if self.present is not term:
             return False
+        term.hurry()
         target = term.batches.last_index
         while self.present is term and self.state.applied_index < target:
             if self._progressed is None:
@@ -288,6 +297,15 @@ class LeaderTerm:
                 await self._offsets_wake.wait()
             await trio.sleep(OFFSETS_DELAY_S)
             self.flush_offsets()
+
+    async def end_lingering(self) -> None:
+        """Form entries for the lingering batches that no other write has joined."""
+        while True:
+            await self.lingering.wait()
+            if (term := self.present) is not None and (batch := term.batches.current) is not None:
+                await trio.sleep(LINGER_S)
+                if term.batches.current is batch:
+                    term.hurry()
 
     async def sweep(self) -> None:
         """Time out duplicates that have waited too long for an inherited entry."""

@@ -22,11 +22,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from broker.log.requests import Refused, Response, failure_frame, plain_ok
+from broker.log.requests import Refused, Response, plain_ok, responding
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
 from broker.replication.base import OK, Settled, WriteOutcome
-from broker.replication.base import EntryFate as Fate
 from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
 
@@ -127,7 +126,7 @@ class CommitBuffer:
             result = OffsetResult.TAKE
         if result is OffsetResult.TAKE:
             counters.taken += 1
-            pending.put(gid, key, offset, _when_applied(response) if response is not None and wanted else None)
+            pending.put(gid, key, offset, responding(response) if response is not None and wanted else None)
             self.due = self.due or wanted
             return True
         if result is OffsetResult.BEYOND:
@@ -211,15 +210,6 @@ class CommitBuffer:
             waiter(outcome, replies)
         self._pending = PendingOffsets()
         return rows
-
-
-def _when_applied(response: Response) -> Settled:
-    def notify(outcome: WriteOutcome, replies: Replies) -> None:
-        replies.add(
-            response.reply, plain_ok(response) if outcome.result is Fate.OK else failure_frame(response, outcome)
-        )
-
-    return notify
 
 
 def notify_all(waiting: list[Settled]) -> None:

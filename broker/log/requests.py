@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from broker.metadata.ops import Op
-from broker.replication.base import EntryFate, KnownLeader, Shortfall, WriteOutcome
+from broker.replication.base import EntryFate, KnownLeader, Settled, Shortfall, WriteOutcome
 from trimq.errors import BadRequest
 from trimq.message.ids import host_bytes, offset_message_id
 from trimq.remoting.server import Replies, ReplyTo
@@ -44,6 +44,7 @@ __all__ = [
     "plain_ok",
     "refusal_frame",
     "report_failure",
+    "responding",
     "with_shortfall",
 ]
 
@@ -278,6 +279,16 @@ def failure_frame(response: Response, outcome: WriteOutcome) -> bytes:
         ext |= Reason.OUTCOME_UNKNOWN.ext
         remark = "outcome unknown: the request was not confirmed in time and may be stored; retry the same request"
     return encode_response(response.opaque, response.serialize, int(code), ext, remark)
+
+
+def responding(response: Response) -> Settled:
+    """Return a batch's callback that sends the response to a request without messages."""
+
+    def notify(outcome: WriteOutcome, replies: Replies) -> None:
+        is_ok = outcome.result is EntryFate.OK
+        replies.add(response.reply, plain_ok(response) if is_ok else failure_frame(response, outcome))
+
+    return notify
 
 
 def refusal_frame(response: Response, refused: Refused) -> bytes:

@@ -427,6 +427,10 @@ class Batches(Protocol):
         """Return whether the open batch contains anything."""
         ...
 
+    def is_due(self) -> bool:
+        """Like `has_work`, but return False while that work may wait for more."""
+        ...
+
     @property
     def full(self) -> bool:
         """Whether the open batch has reached its limit (1 MiB or 1,024 records)."""

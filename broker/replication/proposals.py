@@ -208,7 +208,7 @@ class Proposals:
 
     def tick(self) -> None:
         """Retry a blocked proposal. The obstacle, such as a transfer, may have ended without a write."""
-        if self._batches.has_work():
+        if self._batches.is_due():
             self.wake()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -225,7 +225,7 @@ class Proposals:
 
     def _propose(self, group: RaftGroup, core: RaftCore) -> None:
         batches = self._batches
-        while batches.has_work() and group.may_form(full=batches.full):
+        while batches.is_due() and group.may_form(full=batches.full):
             group.propose(self._take(core))
 
     def propose_all(self, core: RaftCore, now_ms: int) -> None:

@@ -6,21 +6,22 @@ Every delivery reads through `Queue.read` or `Queue.fetch`, so filters, expiry, 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from broker.filter.selection import Selection, Unexpired
+from broker.filter.selection import Selection, Unexpired, accepts
 from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.store.message_store import Found, NeedDisk
 from trimq.message.names import is_retry
-from trimq.message.record import age_basis, iter_records
+from trimq.message.record import age_basis, iter_records, properties_of
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
     from broker.metadata.state import GroupState
+    from broker.metadata.tables import Tables
     from broker.metadata.topics import Topic
     from broker.replication.base import Replicator
     from broker.store.message_store import MessageStore
@@ -137,6 +138,12 @@ class Queue(ABC):
         found = await self._fetch(reader, wanted, offset, count, max_bytes)
         return self._count(reader, found) if counted else found
 
+    def read_unwritten(
+        self, reader: QueueReader, wanted: Selection, records: Mapping[int, bytes], offset: int, count: int, size: int
+    ) -> Found:
+        """Like `read`, from these records of the leader's open batch, up to the first that needs an ordinary read."""
+        return Found(offset, 0, [])
+
     def _count(self, reader: QueueReader, found: Found) -> Found:
         if found.count:
             self._context.counters.gave(found.count, sum(map(len, found.parts)), reader.topic, reader.group)
@@ -242,12 +249,27 @@ class LocalQueue(Queue):
         found = await self._store.get_from_disk(self.key, offset, count, size, alive.codes, alive.test)
         return self.screened(reader, found)
 
+    def read_unwritten(
+        self, reader: QueueReader, wanted: Selection, records: Mapping[int, bytes], offset: int, count: int, size: int
+    ) -> Found:
+        if self._context.screen is not None or self._may_expire(self._context.admission.view.tables):
+            return Found(offset, 0, [])
+        taken: list[bytes] = []
+        for record in map(records.get, range(offset, offset + count)):
+            if record is None or (taken and len(record) > size) or not accepts(wanted, properties_of(record)):
+                break
+            taken.append(record)
+            size -= len(record)
+        return self.screened(reader, Found(offset + len(taken), len(taken), taken))
+
+    def _may_expire(self, tables: Tables) -> bool:
+        rows, stored_in = tables.rows, self.topic.name  # a pop reads retries under the name of their original topic
+        return bool(rows.single(EXPIRING_RETRIES) and (is_retry(stored_in) or rows.get(EXPIRING_TOPICS, stored_in)))
+
     def _unexpired(self, reader: QueueReader, wanted: Selection) -> Selection | Unexpired:
-        context, topic = self._context, reader.topic
-        rows = context.state.tables.rows
-        stored_in = self.topic.name  # a pop reads retries under the name of their original topic
-        if rows.single(EXPIRING_RETRIES) and (is_retry(stored_in) or rows.get(EXPIRING_TOPICS, stored_in)):
-            count = partial(context.counters.add, "expired_messages", 1, topic, reader.group)
+        context = self._context
+        if self._may_expire(context.state.tables):
+            count = partial(context.counters.add, "expired_messages", 1, reader.topic, reader.group)
             return Unexpired(wanted, context.clock.wall_ms, count)
         return wanted
 

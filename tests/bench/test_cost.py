@@ -16,6 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from bench import entries
 from broker.accounts import Account, Policy, Secret
 from broker.auth.rights import SEND
 from broker.log.requests import Response
@@ -286,3 +287,10 @@ def test_a_failover() -> None:
     for seed in range(5):
         run_simulation(scenario, seed=seed)
     assert min(counts) < 29_000
+
+
+@pytest.mark.parametrize(("rate", "bound"), [(30, 2.05), (200, 1.2)])
+def test_the_entries_of_a_job(rate: int, bound: float) -> None:
+    found = entries.count(rate, is_steady=True, jobs=100)
+    assert found.entries <= bound
+    assert found.start_ms < found.send_ms + 1, "it starts with the commit of its send"

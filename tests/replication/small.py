@@ -162,6 +162,8 @@ class SmallSource:
     def has_work(self) -> bool:
         return bool(self._open)
 
+    is_due = has_work
+
     @property
     def full(self) -> bool:
         return len(self._open) >= BATCH_RECORDS or sum(map(len, self._open)) >= BATCH_BYTES

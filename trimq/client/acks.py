@@ -23,7 +23,7 @@ from trimq.message.pop import Handle
 from trimq.wire.body.pop import BITS_MAX, BatchAck, BatchAckRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.pop import REJECTED_MAX, BatchAckResponse
+from trimq.wire.headers.pop import REJECTED_MAX, BatchAckHeader, BatchAckResponse
 
 __all__ = ["AckBatcher", "AckPipeline"]
 
@@ -83,7 +83,9 @@ class AckBatcher:
         if self._open is batch:
             self._open = None
 
-    async def send(self, messages: Sequence[tuple[str, Handle]], deadline: float) -> set[int]:
+    async def send(
+        self, messages: Sequence[tuple[str, Handle]], deadline: float, *, may_wait: bool = False
+    ) -> set[int]:
         """Acknowledge up to `REJECTED_MAX` messages in one request, and return the indexes of the confirmed ones."""
         if len(messages) < 2 or self._now() < self._disabled_until:
             return set()
@@ -95,10 +97,9 @@ class AckBatcher:
             return set()
         acks = [self._entry([messages[index] for index in indexes]) for indexes in by_pop.values()]
         body = BatchAckRequest(brokerName=self._replica_group, acks=acks).to_json()
+        request = Command(code=RequestCode.BATCH_ACK_MESSAGE, ext=BatchAckHeader(may_wait=may_wait).to_ext(), body=body)
         try:
-            response = await self._instance.call(
-                self._replica_group, Command(code=RequestCode.BATCH_ACK_MESSAGE, body=body), deadline=deadline
-            )
+            response = await self._instance.call(self._replica_group, request, deadline=deadline)
             rejected = BatchAckResponse.from_ext(response.ext).read() if response.code == ResponseCode.SUCCESS else None
         except TrimqError:
             return set()
@@ -136,7 +137,7 @@ class Lease(Protocol):
 
     def confirmed(self) -> None: ...
 
-    async def ack_alone(self, deadline: float) -> None:
+    async def ack_alone(self, deadline: float, *, may_wait: bool) -> None:
         """Acknowledge the message in a separate request."""
 
 
@@ -182,10 +183,11 @@ class AckPipeline:
 
     async def _send_batch(self) -> None:
         batch, deadline = self._queue[:REJECTED_MAX], anyio.current_time() + self._timeout_s
-        confirmed = await self.batcher.send([(each.topic, each.handle) for each in batch], deadline)
+        may_wait = not self._delay_s and len(batch) < REJECTED_MAX // 2  # at the maximum, handlers wait for room
+        confirmed = await self.batcher.send([(each.topic, each.handle) for each in batch], deadline, may_wait=may_wait)
         for index in sorted(confirmed):
             batch[index].confirmed()
         if len(confirmed) < len(batch):
             rest = [each for index, each in enumerate(batch) if index not in confirmed]
-            await map_concurrently(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
+            await map_concurrently(lambda each: each.ack_alone(deadline, may_wait=may_wait), rest, most=REJECTED_MAX)
         del self._queue[: len(batch)]

@@ -312,21 +312,21 @@ class Lease(Attempt):
         self.done = await self._leases.pipeline(self.group).batcher.confirm(self.topic, self.handle, deadline)
         return self.done or await self.send_ack(message, deadline)
 
-    async def send_ack(self, message: Received, deadline: float | None = None) -> bool:
+    async def send_ack(self, message: Received, deadline: float | None = None, *, may_wait: bool = False) -> bool:
         """Acknowledge the message in a request of its own. Return False if that was too late."""
         await self.close()
-        self.done = await self._leases.api.ack(self.group, self.stored_in, self.handle, deadline)
+        self.done = await self._leases.api.ack(self.group, self.stored_in, self.handle, deadline, may_wait=may_wait)
         if not self.done:
             self._is_acknowledged = False
             self._warn_late(message)
         return self.done
 
-    async def ack_alone(self, deadline: float) -> None:
+    async def ack_alone(self, deadline: float, *, may_wait: bool) -> None:
         """Called by the pipeline if its batch was not confirmed."""
         if (message := self._leases.runner.active.get(self)) is None:
             return
         try:
-            await self.send_ack(message, deadline)
+            await self.send_ack(message, deadline, may_wait=may_wait)
         except TrimqError as error:
             self.report_soon(message, error)
         else:

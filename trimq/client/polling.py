@@ -7,6 +7,7 @@ wants messages, and what it does with them.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 from typing import Protocol
 
 import anyio
@@ -20,9 +21,12 @@ from trimq.errors import Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.permissions import PERM_READ
 
-__all__ = ["Pollers", "Source", "readable_groups"]
+__all__ = ["BRISK_S", "Flow", "Pollers", "Source", "readable_groups"]
 
 log = library_log(__name__)
+
+BRISK_S = 0.025
+"""A flow is brisk while its pops get messages within this time."""
 
 
 class Source(Protocol):
@@ -35,20 +39,48 @@ class Source(Protocol):
         """Get messages from a replica, and pass them on. Raises `TrimqError`."""
 
 
+class Flow:
+    """The pops of one topic in one replica group.
+
+    While messages arrive briskly, two pops share the waiting handlers. So the broker has one while the other's response
+    is on its way, and can lease a message in the entry that stores it.
+    """
+
+    def __init__(self) -> None:
+        self.brisk = anyio.Event()
+        self.claimed = 0
+        """The number of handlers for which pops are in flight."""
+
+    def set_brisk(self, is_brisk: bool) -> None:
+        if is_brisk:
+            self.brisk.set()
+        elif self.brisk.is_set():
+            self.brisk = anyio.Event()
+
+    def claim(self, waiting: int) -> int:
+        """Return for how many of the waiting handlers the next pop asks. Subtract that from `claimed` when it ends."""
+        count = max(min(waiting - self.claimed, waiting // 2 if self.brisk.is_set() else waiting), 0)
+        self.claimed += count
+        return count
+
+
 def readable_groups(route: Route | None) -> list[str]:
     return [] if route is None else [group.name for group in route.groups if group.perm & PERM_READ]
 
 
 class Pollers:
-    """The polling tasks of one consumer, until `stop`. `open_source` is called with a topic and a replica group."""
+    """The polling tasks of one consumer, until `stop`.
+
+    Each of `open_sources` is called with a topic and a replica group, and its source gets a task.
+    """
 
     def __init__(
-        self, instance: Instance, tasks: anyio.abc.TaskGroup, open_source: Callable[[str, str], Source]
+        self, instance: Instance, tasks: anyio.abc.TaskGroup, *open_sources: Callable[[str, str], Source]
     ) -> None:
         self._instance = instance
         self._tasks = tasks
-        self._open_source = open_source
-        self._scopes: dict[str, dict[str, anyio.CancelScope]] = {}
+        self._open_sources = open_sources
+        self._scopes: dict[str, dict[str, list[anyio.CancelScope]]] = {}
         """By topic and replica group."""
         self._stop_watching: Callable[[], None] | None = None
         self._stopped = False
@@ -68,7 +100,7 @@ class Pollers:
     def unfollow(self, topic: str) -> list[str]:
         """Stop polling a topic, and return the replica groups in which it was polled."""
         scopes = self._scopes.pop(topic, {})
-        for scope in scopes.values():
+        for scope in chain.from_iterable(scopes.values()):
             scope.cancel()
         return list(scopes)
 
@@ -85,8 +117,9 @@ class Pollers:
             return
         for group in readable_groups(self._instance.routes.known(topic)):
             if group not in scopes:
-                scopes[group] = anyio.CancelScope()
-                self._tasks.start_soon(self._poll, scopes[group], self._open_source(topic, group), topic, group)
+                scopes[group] = [anyio.CancelScope() for _ in self._open_sources]
+                for scope, open_source in zip(scopes[group], self._open_sources, strict=True):
+                    self._tasks.start_soon(self._poll, scope, open_source(topic, group), topic, group)
 
     async def _poll(self, scope: anyio.CancelScope, source: Source, topic: str, group: str) -> None:
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)

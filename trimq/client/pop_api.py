@@ -248,9 +248,12 @@ class PopApi:
                 extra={"consumer_group": self._group, "topic": topic, "group": group, "unacknowledged": count},
             )
 
-    async def ack(self, group: str, topic: str, handle: Handle, deadline: float | None = None) -> bool:
+    async def ack(
+        self, group: str, topic: str, handle: Handle, deadline: float | None = None, *, may_wait: bool = False
+    ) -> bool:
         """Acknowledge a message durably, and return whether its handle was still valid."""
-        response = await self._instance.call(group, ack_request(self._group, topic, handle, group), deadline=deadline)
+        request = ack_request(self._group, topic, handle, group, may_wait=may_wait)
+        response = await self._instance.call(group, request, deadline=deadline)
         return self._counted(response, group, topic)
 
     async def hide(

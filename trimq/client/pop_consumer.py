@@ -7,6 +7,7 @@ cancels its long polls, so that other members get the messages. `pop_lease.py` t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -27,7 +28,7 @@ from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.handlers import check_concurrency, run_handlers
 from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import PopOptions
-from trimq.client.polling import Pollers
+from trimq.client.polling import BRISK_S, Flow, Pollers
 from trimq.client.pop_api import PopApi
 from trimq.client.pop_lease import PopLease, PopLeases, ReceivedBatch, owner_of
 from trimq.client.push_consumer import describe
@@ -97,7 +98,10 @@ class PopConsumer:
         self._tasks = tasks
         self._engine: Engine[PopLease] = Engine(instance, options, tasks.start_soon, self._on_rest)
         self._leases = PopLeases(self._engine, self._api, options)
-        self._pollers = Pollers(instance, tasks, partial(_Source, self))
+        sources = (_Source,) if options.ordered else (_Source, _SecondSource)
+        self._pollers = Pollers(instance, tasks, *(partial(each, self) for each in sources))
+        self._flows = defaultdict[tuple[str, str], Flow](Flow)
+        """By topic and replica group."""
         self._topics = dict(options.topics)
         self._matched: dict[str, int] = {}
         """For each topic that matches a pattern, the time at which the group subscribed to the pattern."""
@@ -285,6 +289,7 @@ class PopConsumer:
             for group in self._pollers.unfollow(topic):
                 self._leases.passed_over.pop((topic, group), None)
                 self._backlogs.discard((topic, group))
+                self._flows.pop((topic, group), None)
         for topic, (wanted, since_ms) in matches.items():
             if topic not in self._topics:
                 await self._broker.find_topic(self.group, topic, wanted, create=False)
@@ -337,12 +342,12 @@ class PopConsumer:
         returns quickly, and is shielded from cancellation so that a closing consumer can release its messages.
         """
         place, options, engine, prefetch = (topic, group), self._options, self._engine, self._leases.prefetch
-        count, ahead = engine.takers + self._extra, 0
+        count, ahead, flow, began = engine.takers + self._extra, 0, self._flows[place], self._loop.now()
         if options.in_queue_order:
             count = min(count, COUNT_MAX)
         elif place in self._backlogs:
             ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
-        refetches = self._refetches
+        count, refetches = flow.claim(count), self._refetches
         if ahead:
             self._prefetching.add(place)
         try:
@@ -369,11 +374,14 @@ class PopConsumer:
                 self._backlogs.add(place)
             else:
                 self._backlogs.discard(place)
+            is_quick = bool(found) and self._loop.now() - began < BRISK_S
+            flow.set_brisk(is_quick and not (options.ordered or more) and engine.takers >= len(found) + 2)
             engine.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
             self._arrived(group, topic, wanted, found, prefetched=ahead > 0)
             if ahead and self._refetches != refetches:
                 self._leases.withdraw()  # the notice has overtaken this response
         finally:
+            flow.claimed -= count
             if ahead:
                 self._prefetching.discard(place)
                 engine.notify()
@@ -506,6 +514,24 @@ class _Source:
             self._start = consumer._options.start  # the outage may end with a recovery, which loses those offsets
             raise
         self._attempt = consumer._new_attempt()
+
+
+class _SecondSource(_Source):
+    """The second pop of a brisk flow."""
+
+    async def wait_for_demand(self) -> None:
+        flow = self._consumer._flows[self._topic, self._group]
+        while True:
+            await flow.brisk.wait()
+            await super().wait_for_demand()
+            if flow.brisk.is_set():
+                return
+
+    async def poll(self, address: str) -> None:
+        try:
+            await super().poll(address)
+        except TrimqError:
+            self._consumer._flows[self._topic, self._group].set_brisk(False)  # the first source reports and retries
 
 
 @asynccontextmanager

@@ -123,7 +123,9 @@ def hidden(handle: Handle, ext: Mapping[str, str]) -> Handle:
     )
 
 
-def ack_request(consumer_group: str, topic: str, handle: Handle, broker: str = "") -> Command:
+def ack_request(
+    consumer_group: str, topic: str, handle: Handle, broker: str = "", *, may_wait: bool = False
+) -> Command:
     """Return a request that acknowledges a message. `topic` is the topic that stores it."""
     header = AckHeader(
         consumer_group=consumer_group,
@@ -132,5 +134,6 @@ def ack_request(consumer_group: str, topic: str, handle: Handle, broker: str = "
         extra_info=str(handle),
         offset=handle.offset,
         bname=broker,
+        may_wait=may_wait,
     )
     return Command(code=RequestCode.ACK_MESSAGE, ext=header.to_ext())

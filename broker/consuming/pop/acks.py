@@ -19,6 +19,7 @@ from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.consuming.position.change import Change
 from broker.consuming.position.cursor import Cursor, Cursors
 from broker.hooks import Component
+from broker.log.admission import Pace
 from broker.log.requests import Response
 from broker.metadata.retry_topics import subscribed_topic
 from broker.server.request import QueueElsewhere, Refused, Request, TypedRequest, later, success
@@ -34,6 +35,7 @@ from trimq.wire.headers.pop import (
     FAILED,
     STARTED,
     AckHeader,
+    BatchAckHeader,
     BatchAckResponse,
     ChangeInvisibleHeader,
     ChangeInvisibleResponse,
@@ -68,8 +70,8 @@ class AckProcessor(Component):
     def ack(self, request: TypedRequest[AckHeader], reply: ReplyTo) -> bytes | None:
         """Acknowledge one message. Raises `Refused`."""
         change = Change()
-        self._ack(change, request.header)
-        self._write(change, [later(request, reply, success(request))])
+        may_wait = self._ack(change, request.header)
+        self._write(change, [later(request, reply, success(request))], may_wait=may_wait)
         return None
 
     def take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
@@ -78,21 +80,23 @@ class AckProcessor(Component):
         RocketMQ's clients and gRPC send one request per message. The run ends before the first frame that `ack` would
         reject. Raises the same errors as `Admission.put_ops`.
         """
-        change, responses = Change(), list[Response]()
+        change, responses, may_wait = Change(), list[Response](), True
         with suppress(Exception):  # `ack` hits the same error and responds with it
             for frame in frames[first : first + RUN_MAX]:
                 request = decode_ack(frame)
-                self._ack(change, request.header)
+                may_wait &= self._ack(change, request.header)
                 responses.append(later(request, reply, success(request)))
         if responses:
-            self._write(change, responses)
+            self._write(change, responses, may_wait=may_wait)
         return len(responses)
 
-    def _ack(self, change: Change, header: AckHeader) -> None:
+    def _ack(self, change: Change, header: AckHeader) -> bool:
+        """Add an acknowledgement to a change, and return whether it may wait for another write."""
         handle = Handle.parse(header.extra_info)
         cursor = self._cursor(header, handle)
         if cursor.ack(change, handle.pop_ms, (header.offset,), ordered=handle.ordered):
             raise _refusal(cursor, handle, header.offset)
+        return header.may_wait and not cursor.has_order
 
     @route(RequestCode.BATCH_ACK_MESSAGE, pool="client", needs=Needs.ADMITTING, right=CONSUME_ALL)
     async def batch_ack(self, request: Request) -> bytes | None:
@@ -107,6 +111,7 @@ class AckProcessor(Component):
         if sum(len(ack.bits) for ack in acks) * 6 > SPAN_MAX:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"a request may span at most {SPAN_MAX} offsets")
         change, skipped = Change(), list[Sequence[int]]()
+        may_wait = BatchAckHeader.from_ext(request.ext).may_wait
         for ack in acks:
             topic = real_topic(ack.topic, ack.group, int(ack.retry) if ack.retry in ("0", "1", "2", "3") else -1)
             offsets = ack.offsets()
@@ -116,7 +121,9 @@ class AckProcessor(Component):
                 skipped.append(offsets)
             else:
                 skipped.append(cursor.ack(change, ack.pop_ms, offsets, ordered=ack.revive_queue == ORDER_REVIVE_QUEUE))
-        self._write(change, [request.later(request.success(BatchAckResponse.of(skipped).to_ext()))])
+                may_wait = may_wait and not cursor.has_order
+        response = request.later(request.success(BatchAckResponse.of(skipped).to_ext()))
+        self._write(change, [response], may_wait=may_wait)
         return None
 
     @hot_route(
@@ -182,8 +189,8 @@ class AckProcessor(Component):
     def _cursor(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> Cursor:
         return self._handles.cursor(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
 
-    def _write(self, change: Change, responses: Sequence[Response]) -> None:
-        self._cursors.write(change, responses)
+    def _write(self, change: Change, responses: Sequence[Response], *, may_wait: bool) -> None:
+        self._cursors.write(change, responses, Pace.LINGERING if may_wait else Pace.AT_COMMIT)
         self._counters.pop_acks += sum(map(len, change.finished.values()))
 
 

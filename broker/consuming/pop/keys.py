@@ -148,13 +148,15 @@ class KeyOrder(Component):
         queues.on_arrived.append(self._arrived)
 
     def chains(self, cursor: Cursor, queue: Queue) -> KeyChains | None:
-        """Return a queue's chains, or None after a failed read. Raises `KeysUnknown`."""
+        """Return a queue's chains, or None while keys cannot be read. Raises `KeysUnknown`."""
         if (chains := self._places.get((cursor.gid, cursor.key))) is None:
             self._forget_idle()
             chains = self._places[cursor.gid, cursor.key] = KeyChains()
         if chains.paused_until and trio.current_time() < chains.paused_until:
             return None
         if missing := chains.sync(cursor):
+            if missing[-1] >= queue.bounds()[1]:  # an unordered member has leased it early
+                return None
             raise KeysUnknown(cursor, queue, chains, missing)
         return chains
 

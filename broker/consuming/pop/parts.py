@@ -96,6 +96,11 @@ class Part:
             return False
         return self.rest > 0 if self.returned else self.next < self.queue.bounds()[1]
 
+    @property
+    def has_unwritten(self) -> bool:
+        """Like `has_more`, with the messages that are not committed yet."""
+        return max(self.next, self.unread) < self.queue.pending_end()
+
     def earlier(self) -> dict[int, Lease]:
         """Return the leases of the messages that have been delivered before, until the part is leased."""
         leases = {offset: self.cursor.lease(offset) for offset in (self.offsets if self.returned else ())}

@@ -233,7 +233,7 @@ class PopSelector(Component):
 
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
-        capacity, left, used = self._config.hot_bytes, wait.count, 0
+        capacity, left, used, unwritten = self._config.hot_bytes, wait.count, 0, wait.unwritten or ()
         record: StoredSubscription | None = None  # only past the first queues
         for examined, (flag, queue) in enumerate(self.queues(wait)):
             if examined == QUEUES_PER_POP:
@@ -257,7 +257,7 @@ class PopSelector(Component):
                 continue
             if left <= 0 or capacity <= 0 or part.key in wait.subscription.reading:
                 got.rest += part.rest
-            elif part.returned or part.start < queue.bounds()[1]:
+            elif part.returned or part.start < queue.bounds()[1] or queue.key in unwritten:
                 in_memory = self._read(wait, part, left, capacity, used)
                 if not in_memory:
                     cold = cold or part
@@ -269,7 +269,7 @@ class PopSelector(Component):
                     capacity = 0 if part.incomplete else capacity - part.size
             if wait.by_key and part.obsolete:  # the end of their leases may free parked messages
                 got.more = True
-            if wait.by_priority and part.has_more and part.refusal is None:
+            if wait.by_priority and part.refusal is None and (part.has_more or (unwritten and part.has_unwritten)):
                 capacity = 0
             if can_wait and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
                 continue
@@ -394,9 +394,13 @@ class PopSelector(Component):
         skipped = self._skipped.get((part.gid, part.key, wanted.expression))
         if skipped is not None and skipped[0] == part.start and not part.returned:
             at = skipped[1]
-        expired = self._counters.expired_messages
+        expired, most = self._counters.expired_messages, self.allowance(part, count)
+        if wait.unwritten and not part.returned and at >= part.queue.bounds()[1]:
+            records = wait.unwritten.get(part.key, {}) if wait.contest is None else {}
+            self.fill(wait, part, part.queue.read_unwritten(wait, wanted, records, at, most, size), count, used)
+            return True
         try:
-            found = part.queue.read(wait, wanted, at, self.allowance(part, count), size, counted=False)
+            found = part.queue.read(wait, wanted, at, most, size, counted=False)
         except Refused as refusal:
             part.refusal = refusal
             return True

@@ -25,7 +25,7 @@ from broker.consuming.pop.waits import SLICE, PopWaits, PopWaking
 from broker.consuming.position.change import Change
 from broker.consuming.position.cursor import Cursors
 from broker.hooks import Component, background_task, on_accounts_changed
-from broker.log.admission import Admission
+from broker.log.admission import Admission, Pace
 from broker.log.requests import Response, leader_ext
 from broker.metadata.leases import Lease, LeaseState
 from broker.replication.base import NotLeading, Overloaded
@@ -146,7 +146,7 @@ class PopServer(Component):
             responses.append(Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame))
         for part in got.parts:
             part.lease(change, lease)
-        self._cursors.write(change, responses)
+        self._cursors.write(change, responses, Pace.ONCE_APPLIED if wait.unwritten else Pace.AT_COMMIT)
         wait.subscription.strategy.taken(wait, got.parts)
         if not found:
             return False

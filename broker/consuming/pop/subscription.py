@@ -6,7 +6,7 @@ subscription's strategy, which decides which messages come next.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -82,6 +82,14 @@ class PopWait(HeldRequest):
     """Whether the last attempt read the queues from the highest priority down."""
     unacknowledged: int = 0
     """The in-flight count of a queue that the last attempt skipped for being at the limit, or 0."""
+
+    unwritten: Mapping[int, Mapping[int, bytes]] | None = None
+    """During an attempt to lease early: the records of the open batch, by queue key and offset."""
+
+    @property
+    def may_lease_early(self) -> bool:
+        """Whether it may get a message in the entry that stores it. An order would need to read that one again."""
+        return not (self.query_only or self.ordered or self.by_key or self.client_id)
 
     @property
     def pair(self) -> Pair:

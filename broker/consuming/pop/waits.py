@@ -4,6 +4,8 @@ Pops that found nothing wait in a table. `PopWaking` wakes them when messages ar
 their timeout. An event only marks a (consumer group, topic) pair, and one task serves the marked pairs, oldest pop
 first, so a burst of events costs a single check.
 
+A small batch is offered to the held pops before it is written, so that a message and its lease share an entry.
+
 A pop waits for any queue of its topic and of the retry topic. Pops are therefore indexed by pair, and each topic maps
 to the pairs that watch it. `broker.consuming.long_poll.HeldRequests` enforces the limits and deadlines.
 """
@@ -20,10 +22,12 @@ from broker.consuming.pop.subscription import Pair, PopWait
 from broker.hooks import Component, leader_task, on_queues_changed, on_topics_changed
 from broker.index import Index
 from broker.log.admission import Admission
-from broker.metadata.ops import tid_of
+from broker.log.batch import OpenBatch
+from broker.metadata.ops import key_of, tid_of
 from broker.metadata.retry_topics import subscribed_topic
 from broker.slices import Sliced
 from trimq.message.names import retry_topic
+from trimq.message.record import RecordHead, iter_records
 
 __all__ = ["SLICE", "PopWaits", "PopWaking"]
 
@@ -31,6 +35,9 @@ __all__ = ["SLICE", "PopWaits", "PopWaking"]
 PER_LINK_MAX = 4_096
 SLICE = 64
 """The number of pops that are served between two checkpoints."""
+EARLY_BYTES = 64 << 10
+EARLY_POPS = 8
+"""Only a batch of up to so many bytes is offered to held pops, and to so many, since its senders wait meanwhile."""
 
 
 class PopWaits(HeldRequests[PopWait]):
@@ -82,6 +89,35 @@ class PopWaking(Component):
         self._wake = trio.Event()
         self.full: set[tuple[int, int]] = set()  # membership only
         """The (consumer group id, queue key) pairs at the in-flight limit. Maintained by `PopSelector`."""
+        admission.leader_term.in_flight.before_take.append(self._lease_early)
+
+    def _lease_early(self, batch: OpenBatch) -> None:
+        """Serve held pops from a batch that is about to be written, so that their leases need no entry of their own."""
+        if not len(self._waits) or batch.at - batch.position > EARLY_BYTES:
+            return
+        by_topic: dict[bytes, list[tuple[RecordHead, bytes]]] = {}
+        for head, record in zip(iter_records(b"".join(batch.records)), batch.records, strict=True):
+            by_topic.setdefault(head.topic, []).append((head, record))
+        unwritten: dict[int, dict[int, bytes]] = {}
+        pairs: list[Pair] = []
+        for name, records in by_topic.items():
+            if (topic := self._admission.view.topic(name)) and (watching := self._waits.watchers.get(topic.name)):
+                pairs += watching
+                for head, record in records:
+                    unwritten.setdefault(key_of(topic.tid, head.queue_id), {})[head.queue_offset] = record
+        tries = EARLY_POPS
+        for pair in pairs[:tries]:
+            for wait in self._waits.waiting(pair)[:tries]:
+                tries -= 1
+                if wait.active and wait.may_lease_early and not self._attempt_early(wait, unwritten):
+                    break
+
+    def _attempt_early(self, wait: PopWait, unwritten: Mapping[int, Mapping[int, bytes]]) -> bool:
+        wait.unwritten = unwritten
+        try:
+            return self._attempt(wait, may_hold=True)
+        finally:
+            wait.unwritten = None
 
     def settled(self, gid: int, key: int, offsets: Sequence[int]) -> None:
         """Wake the pops of a queue that was at the in-flight limit, after messages have left flight."""

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from broker.consuming.position.change import Change
 from broker.consuming.position.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
+from broker.log.admission import Pace
 from broker.log.steady_time import stored_shift_ms
 from broker.metadata import legacy
 from broker.metadata.holds import HOLDS, IMPORTED, Hold
@@ -170,12 +171,12 @@ class Cursors(Component):
 
     # --- writing
 
-    def write(self, change: Change, responses: Sequence[Response] = ()) -> None:
+    def write(self, change: Change, responses: Sequence[Response] = (), pace: Pace = Pace.AT_COMMIT) -> None:
         """Log a change. Even an empty one is written, so that the response to a repeat waits for the original.
 
         Raises the errors of `Admission.put_ops`.
         """
-        self._admission.put_ops(self.ops_of(change), responses=responses)
+        self._admission.put_ops(self.ops_of(change), responses=responses, pace=pace)
         self.written(change)
 
     def ops_of(self, change: Change) -> list[Op]:
@@ -390,6 +391,11 @@ class Cursor:
     def has_busy_keys(self) -> bool:
         """Whether a pop by key has a message in flight. The queue then delivers nothing in queue order."""
         return self._leases.keyed > 0
+
+    @property
+    def has_order(self) -> bool:
+        """Whether a message is under an ordered lease, so that others may be waiting for its end."""
+        return self._leases.ordered > 0
 
     @property
     def has_held_batch(self) -> bool:

@@ -168,6 +168,9 @@ class LeaseExpiry(Component):
         await self._replicator.capacity()
         expired = _Expired()
         for timer in due:
+            if (queue := self._queues.find(timer.key)) and queue.bounds()[1] <= timer.last < queue.pending_end():
+                self._postpone(timer)  # it was leased early, and cannot be read yet
+                continue
             is_blocking = timer.lease.is_in_batch and not timer.lease.is_ready
             try:
                 await (self._expire_ordered(timer) if is_blocking else self._collect(expired, timer))

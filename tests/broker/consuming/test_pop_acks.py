@@ -86,7 +86,7 @@ async def test_a_stale_handle_fails_alone(autojump_clock: MockClock, logged: lis
 async def test_an_overloaded_leader_refuses_each(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 
-    def refuse(self, ops, *, responses):
+    def refuse(self, ops, *, responses, pace):
         attempts.append(len(responses))
         raise Overloaded("too much is waiting")
 

@@ -17,6 +17,7 @@ __all__ = [
     "REJECTED_MAX",
     "STARTED",
     "AckHeader",
+    "BatchAckHeader",
     "BatchAckResponse",
     "CancelPopHeader",
     "ChangeInvisibleHeader",
@@ -129,6 +130,19 @@ class AckHeader(Header, frozen=True, kw_only=True):
     extra_info: str
     offset: I64
     bname: str = ""
+    may_wait: bool = False
+    """A trimq extension: no handler waits for the response, so the acknowledgement may wait for another write."""
+
+    quiet = frozenset({"may_wait"})
+
+
+class BatchAckHeader(Header, frozen=True, kw_only=True):
+    """A trimq extension of 200151."""
+
+    may_wait: bool = False
+    """As in `AckHeader`."""
+
+    quiet = frozenset({"may_wait"})
 
 
 class BatchAckResponse(Header, frozen=True, kw_only=True):
