@@ -22,8 +22,10 @@ from broker.auth.rights import SEND
 from broker.log.requests import Response
 from broker.server.access import Access
 from broker.store.fs_memory import _MemoryFile
+from tests.broker.helpers.pop import create
 from tests.broker.machines import open_cluster
-from tests.broker.support import open_user
+from tests.broker.pop_user import PopUser
+from tests.broker.support import open_local, open_user
 from tests.client.helpers.cost import EACH, TASKS, quick_cluster, send_all
 from tests.client.scripted import client_of, run
 from tests.log.helpers.plain_runs import Server, frame
@@ -287,6 +289,26 @@ def test_a_failover() -> None:
     for seed in range(5):
         run_simulation(scenario, seed=seed)
     assert min(counts) < 29_000
+
+
+@pytest.mark.trio
+async def test_a_job_of_a_waiting_pop(autojump_clock: MockClock) -> None:
+    """Counts a pop of 8 queues, a send and an acknowledgement, in the client and a broker without replicas."""
+    async with open_local() as (_, user, _world):
+        await create(user, "T", 8)
+        consumer = PopUser(user, "g", "T")
+
+        async def work() -> None:
+            (popped,) = await consumer.pop(hold_ms=10_000)
+            assert await consumer.ack(popped) == 0
+
+        with counted_calls() as found:
+            for number in range(ALONE):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(work)
+                    await trio.sleep(0.001)
+                    await user.send("T", bytes(100), queue=number % 8)
+    assert found["calls"] / ALONE < 5_350
 
 
 @pytest.mark.parametrize(("rate", "bound"), [(30, 2.05), (200, 1.2)])

@@ -241,14 +241,16 @@ class PopSelector(Component):
             is_full = left <= 0 and got.rest > 0
             if is_full and record is not None and not record.ends:
                 break
+            if unwritten and queue.key not in unwritten and not wait.by_priority:  # it was held for lack of others
+                continue
             cursor = self._cursors.at(gid, queue.key)
+            if cursor.committed == queue.pending_end() and not (cursor.unfinished or cursor.holder):
+                continue
             can_wait = record is not None and _has_fixed_start(record, cursor, queue)
             if is_full and can_wait:
                 continue
             if not (wait.ordered or wait.by_key) and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
-                continue
-            if examined >= QUEUES_PER_POP and cursor.committed == queue.bounds()[1] and not cursor.unfinished:
                 continue
             if wait.by_key and queue.key in wait.subscription.reading:
                 continue
