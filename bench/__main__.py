@@ -14,7 +14,7 @@ import click
 import trio
 
 from bench import compare as comparing
-from bench import scale, tenants
+from bench import quiet, scale, tenants
 from bench.goals import BROKERS, GOALS, Goal, estimate, publish, report
 from bench.growth import measure as growing
 from bench.growth.churn import churn
@@ -33,6 +33,9 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
 )
 @click.option(
     "--scale", "at_scale", is_flag=True, help="Measure memory and latency with a large backlog. Included in --all."
+)
+@click.option(
+    "--quiet", "at_rest", is_flag=True, help="Count a job's entries, and measure an idle node. Included in --all."
 )
 @click.option(
     "--growth",
@@ -63,6 +66,7 @@ def main(
     row: tuple[str, ...],
     peer: tuple[str, ...],
     at_scale: bool,
+    at_rest: bool,
     growth: bool,
     kind: tuple[str, ...],
     minutes: float | None,
@@ -88,11 +92,14 @@ def main(
         text, is_isolated = trio.run(tenants.measure, rounds, seconds)
         click.echo(text)
         sys.exit(not is_isolated)
+    if at_rest:
+        _measure_quiet(_facts())
+        return
     if at_scale:
         click.echo(_measure_scale(_facts()))
         return
     if not (everything or row or peer):
-        raise click.UsageError("pass --all, --row, --peer, --scale, --growth, --churn, --tenants or --compare")
+        raise click.UsageError("pass --all, --row, --peer, --scale, --quiet, --growth, --churn, --tenants or --compare")
     goals = [goal for goal in GOALS if _has(goal.load, row) and _has(goal.peer, peer)]
     if not goals:
         raise click.UsageError(f"no row matches; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
@@ -107,6 +114,12 @@ def main(
         publish(_PAGE, estimate(results), "estimate")
         click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")
+        _measure_quiet(facts)
+
+
+def _measure_quiet(facts: str) -> None:
+    click.echo(text := f"{facts}\n\n{quiet.table()}\n\n{quiet.idle()}")
+    publish(_PAGE, text, "quiet")
 
 
 def _measure_scale(facts: str) -> str:

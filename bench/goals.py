@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.loads import Figure, SideBySide
-from bench.peers import grpc, kafka, nats, rabbitmq, redis, rocketmq, trimq, trimq_node
+from bench.peers import floor, grpc, kafka, nats, rabbitmq, redis, rocketmq, trimq, trimq_node
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
@@ -28,6 +28,7 @@ BROKERS: Mapping[str, Open] = {
     "trimq, two processes": trimq_node.opener(groups=2, processes=2),
     "trimq, one process": trimq_node.opener(groups=2, processes=1),
     "trimq, one replica": trimq_node.opener(groups=1, processes=1, flush="SYNC_FLUSH"),
+    "the floor": floor.floor,
     "Dramatiq": redis.opener("dramatiq"),
     "Taskiq": redis.opener("taskiq"),
     "arq": redis.opener("arq"),
@@ -87,12 +88,12 @@ _JAVA = {
     "Java, 64 threads, transactions": 1.1,
 }
 GOALS: Sequence[Goal] = (
-    Goal(_POP, "NATS, synced", 2.5, 3),
+    Goal(_POP, "NATS, synced", 3, 4),
     Goal(_POP, "NATS, synced", figure="client_cpu_ms"),
     Goal(_POP, "NATS, synced", figure="nodes_cpu_ms"),
     Goal("mq.pop in order per key, 64 handlers", "", 0.5, 0.8, baseline=_POP),
-    Goal("mq.pop in order per queue, 64 handlers", baseline=_POP),
-    Goal("mq.lite, 64 handlers", "", 0.5, 0.8, baseline=_POP),
+    Goal("mq.pop in order per queue, 64 handlers", "", 0.12, 0.25, baseline=_POP),
+    Goal("mq.lite, 64 handlers", "", 0.7, 0.8, baseline=_POP),
     Goal(_SLOW.format("key"), "", 10, 20, baseline=_SLOW.format("queue")),
     Goal(_GROUPS, "trimq, one process", 1.5, 1.8, subject="trimq, two processes"),
     Goal(_SUBSCRIBE, "NATS, synced", 2.5, 3),
@@ -121,7 +122,7 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "RabbitMQ", 5, 8),
     Goal(_SMALL, "NATS, synced", 3, 5),
     Goal(_SMALL, "RabbitMQ", 5, 8),
-    Goal(_ONE, "NATS, synced", 1.1, 1.4),
+    Goal(_ONE, "NATS, synced", 1, 1.4),
     Goal(_ONE, "RabbitMQ", 1.1, 1.4),
     Goal(_W256, "NATS, cached", 1.2, 2, subject="trimq, asynchronous flush"),
     Goal("batches of 32 × 100 B, 16 in flight", "", 150_000, 300_000),
@@ -129,11 +130,11 @@ GOALS: Sequence[Goal] = (
     Goal(_PULL, "RabbitMQ", 4, 8),
     Goal(_PULL, "RocketMQ", 1.2, 2),
     Goal(_LIBRARY, "NATS, synced", 2, 3),
-    Goal(_LIBRARY, "Kafka, synced", 1, 1.5),
+    Goal(_LIBRARY, "Kafka, synced", 1.1, 1.5),
     Goal(_LIBRARY, "NATS, synced", 0.5, 0.3, figure="p99_ms"),
     Goal("library, 1,000 a second", "NATS, synced", 1, 0.5, figure="p99_ms"),
     Goal("library, 5,000 a second", "NATS, synced", 1, 0.5, figure="p99_ms"),
-    Goal(_ONE, "", 2, 1.2, figure="nodes_cpu_ms"),
+    Goal(_ONE, "the floor", 2.5, 2, figure="nodes_cpu_ms"),
     Goal(_W256, "trimq", subject="trimq, pure Python"),
     Goal(_W256, "trimq", 0.9, 1, subject="trimq, accounts"),
     Goal(_W256, "trimq", 0.7, 0.9, subject="trimq, TLS"),

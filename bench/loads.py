@@ -21,7 +21,7 @@ from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import ClusterError
 
-__all__ = ["LOADS", "ROOT", "Figure", "Load", "SideBySide", "side_by_side", "take"]
+__all__ = ["LOADS", "ROOT", "Figure", "Load", "SideBySide", "cpu_s", "side_by_side", "take"]
 
 ROOT = Path(__file__).resolve().parents[1]
 _PULLED = 50_000
@@ -115,28 +115,28 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
     """Run one load against one broker and return the result. Raise Refused or OSError if the run fails."""
     if load.kind == "library":
         arguments = _library_arguments(peer, load, seconds)
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = _run_client(arguments, seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
     elif load.kind == "delivery":
         words = ["bench.delivery", *peer.live(delivery.TOPIC), "--seconds", seconds, "--rate", load.rate]
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = _run_client(words, seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
     elif load.kind in ("celery", "tasks"):
         if peer.worker is None:
             library = ("celery", peer.celery_url()) if load.kind == "celery" else peer.tasks()
             peer.worker = peer.clients.enter_context(tasks.open_worker(*library))
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client([*peer.worker, load.window, seconds], seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
     elif load.kind == "java":
         namesrv = peer.namesrv(load.topic)
         if peer.java is None:
             peer.java = peer.clients.enter_context(java_client.open_java_client("Sends.java", namesrv))
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = peer.java((load.variant, load.topic, load.window, load.body_bytes), seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
     elif load.kind == "receive":
         fill_backlog("trimq", peer.namesrv(consume.TOPIC), _RECEIVED - peer.unconsumed)
         if peer.java is None:
@@ -144,23 +144,23 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
             peer.java = peer.clients.enter_context(
                 java_client.open_java_client("Receives.java", endpoint, consume.TOPIC)
             )
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = {"p50_ms": 0.0, "p99_ms": 0.0} | peer.java((load.window, _RECEIVED), seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
         peer.unconsumed = _RECEIVED - int(found["messages"])
     elif load.kind in ("pop", "subscribe"):
         mode = load.variant or "pop"
         words = ["bench.consume", load.kind, *peer.backlog(mode), "--seconds", seconds, "--mode", mode]
         words += ["--handlers", load.window, "--work-ms", load.work_ms]
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client(words, seconds)
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
     elif load.kind == "groups":
-        targets, before = peer.group_sends(load.body_bytes), _cpu_s(peer)
+        targets, before = peer.group_sends(load.body_bytes), cpu_s(peer)
         with ProcessPoolExecutor(len(targets)) as clients:
             started = [clients.submit(drive, *each, window=load.window, seconds=seconds) for each in targets]
             runs = [each.result() for each in started]
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
         found = {
             "per_second": sum(run.per_second for run in runs),
             "p50_ms": max(run.p50_ms for run in runs),
@@ -174,12 +174,12 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         else:
             address, dialect = peer.sends(load.body_bytes, batch=load.batch)
             ends = {"seconds": seconds}
-        before = _cpu_s(peer)
+        before = cpu_s(peer)
         if load.kind == "connections":
             run = drive_connections(address, dialect, connections=load.window, seconds=seconds)
         else:
             run = drive(address, dialect, window=load.window, tls=peer.tls, **ends)  # type: ignore[arg-type]  # one of the two
-        spent = _cpu_s(peer)
+        spent = cpu_s(peer)
         found = {
             "per_second": run.per_second, "p50_ms": run.p50_ms, "p99_ms": run.p99_ms, "messages": run.all_messages
         }  # fmt: skip
@@ -194,7 +194,8 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
     )
 
 
-def _cpu_s(peer: Peer) -> dict[str, float]:
+def cpu_s(peer: Peer) -> dict[str, float]:
+    """Return the CPU time that each node has used so far."""
     found = {}
     for node, pid in peer.processes().items():
         times = psutil.Process(pid).cpu_times()

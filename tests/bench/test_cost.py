@@ -16,7 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from bench import entries
+from bench import quiet
 from broker.accounts import Account, Policy, Secret
 from broker.auth.rights import SEND
 from broker.log.requests import Response
@@ -313,6 +313,6 @@ async def test_a_job_of_a_waiting_pop(autojump_clock: MockClock) -> None:
 
 @pytest.mark.parametrize(("rate", "bound"), [(30, 2.05), (200, 1.2)])
 def test_the_entries_of_a_job(rate: int, bound: float) -> None:
-    found = entries.count(rate, is_steady=True, jobs=100)
+    found = quiet.count(rate, is_steady=True, jobs=100)
     assert found.entries <= bound
     assert found.start_ms < found.send_ms + 1, "it starts with the commit of its send"

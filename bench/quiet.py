@@ -1,22 +1,28 @@
-"""The entries that a job takes while its worker is waiting, counted in the simulator: `python -m bench.entries`."""
+"""What a quiet cluster costs: the entries of a job whose worker is waiting, and the CPU time of an idle node."""
 
 from __future__ import annotations
 
 import random
+import tempfile
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
 
 import trio
 
+from bench.loads import cpu_s
+from bench.peers.trimq import opener
 from trimq.app import App
 from trimq.sim import Simulation, run_simulation
 
-__all__ = ["RATES", "Count", "count", "table"]
+__all__ = ["RATES", "Count", "count", "idle", "table"]
 
 RATES = 30, 200
 JOBS = 400
+IDLE_S = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,5 +84,12 @@ def table() -> str:
     return "\n".join(lines)
 
 
-if __name__ == "__main__":
-    print(table())
+def idle() -> str:
+    """Measure three real nodes with one replica group, and return a sentence."""
+    with tempfile.TemporaryDirectory(prefix="trimq-bench-") as directory, opener()(Path(directory) / "0") as peer:
+        peer.namesrv("bench-idle")
+        time.sleep(IDLE_S / 4)
+        before = cpu_s(peer)
+        time.sleep(IDLE_S)
+        leader, *followers = ((used - before[node]) / IDLE_S for node, used in cpu_s(peer).items())
+    return f"An idle leader uses {leader:.1%} of a core, and a follower {median(followers):.1%}.".replace("%", " %")
