@@ -1,12 +1,14 @@
 """What one live member's filter accepts is not finished by another's."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
 from tests.position.consumers import MODES, running
+from tests.spec.deployment import Setup
 from trimq import Retry, Sql, Start, Tag
 
 FILTERS = {
@@ -82,6 +84,31 @@ def test_what_only_one_member_accepts_is_owed_until_it_has_run(event, mode):
 
     scenario()
     assert sorted(finished, key=int) == [str(number) for number in range(12)]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_reads_that_the_former_leader_forwards_skip_nothing(mode):
+    finished = []
+
+    async def take(message):
+        finished.append(int(message.text))
+
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        narrow, wide = FILTERS["tags"]
+        async with cluster.connect() as other, running(mq, mode, take, filter=wide, start=Start.FIRST):
+            async with running(other, mode, take, filter=narrow, start=Start.FIRST), trio.open_nursery() as nursery:
+                await trio.sleep(5)
+                for number in range(100):
+                    if number % 40 == 10:
+                        nursery.start_soon(mq.admin.transfer_leader, "broker-a")
+                    tag = "refunded" if number % 2 else "paid"
+                    nursery.start_soon(partial(mq.send, "t", str(number), tag=tag, order_key=str(number)))
+                    await trio.sleep(0.005 if number % 40 else 1)
+            await trio.sleep(25)
+
+    scenario()
+    assert set(finished) == set(range(100))
 
 
 @in_cluster(groups=1)

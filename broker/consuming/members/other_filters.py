@@ -90,12 +90,15 @@ class OtherFilters(Component):
         self._losses: dict[str, dict[str, _Loss]] = {}
         members.other_warnings = self.warnings
 
-    def contest(self, group: str, topic: str, link: ReplyTo, own: Selection) -> Contest | None:
-        """Return None unless the group's members share messages, and some accept what this read's filter drops."""
-        if own is ALL or not (in_use := self._in_use(group, topic)) or not self._is_member(group, link):
+    def contest(self, group: str, topic: str, link: ReplyTo, own: Selection, *, waits: bool = False) -> Contest | None:
+        """Return None unless the group's members share messages, and some accept what this read's filter drops.
+
+        `waits` means that the request shows itself to be from a member of trimq's, as a forwarded one has to.
+        """
+        if own is ALL or not (in_use := self._in_use(group, topic)) or not (waits or self._is_member(group, link)):
             return None
         others = _compiled((each for each in in_use if each.expression != own.expression), self._filters)
-        return Contest(self, group, topic, own, others, client_of(link) is not None) if others else None
+        return Contest(self, group, topic, own, others, waits or client_of(link) is not None) if others else None
 
     def _is_member(self, group: str, link: ReplyTo) -> bool:
         """After a reconnection, a member of trimq's may read before its heartbeat has arrived."""
