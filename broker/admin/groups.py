@@ -326,7 +326,7 @@ class OffsetAdmin(Component):
                 )
             return header.offset
         if header.timestamp < 0:
-            return end
+            return queue.pending_end()  # a message can be leased before it is visible
         return min(max(await queue.offset_at(header.timestamp), low), end)
 
     @route(RequestCode.CLONE_GROUP_OFFSET, right=CLONE_OFFSETS)

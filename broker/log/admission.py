@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -33,12 +34,22 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
-from broker.replication.base import EntryFate, NotLeading, OutcomeUnknown, Overloaded, Settled, Shortfall, WriteOutcome
+from broker.replication.base import (
+    OK,
+    EntryFate,
+    NotLeading,
+    OutcomeUnknown,
+    Overloaded,
+    Settled,
+    Shortfall,
+    WriteOutcome,
+)
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
+    from broker.log.batch import OpenBatch
     from broker.log.dedup import Ids, KeyLookup
     from broker.log.leader_view import LeaderView, QueueEnds
     from broker.metadata.state import GroupState
@@ -53,12 +64,12 @@ CHANGES_AT_ONCE = 256
 class Pace(enum.Enum):
     """When ops are written, and their responses sent."""
 
-    AT_COMMIT = enum.auto()
-    """They form an entry as soon as possible, and the responses follow its commit."""
+    PROMPT = enum.auto()
+    """They form an entry as soon as possible, and the responses are sent when it is acknowledged."""
     LINGERING = enum.auto()
     """They wait a few milliseconds for another write's entry."""
-    ONCE_APPLIED = enum.auto()
-    """The responses wait until the entry's messages are visible on this replica."""
+    DELIVERING = enum.auto()
+    """The responses have the entry's messages, so they wait for its commit. A master acknowledges before that."""
 
 
 class Admission:
@@ -144,7 +155,7 @@ class Admission:
         settled: Callable[[WriteOutcome], None] | None = None,
         *,
         responses: Sequence[Response] = (),
-        pace: Pace = Pace.AT_COMMIT,
+        pace: Pace = Pace.PROMPT,
     ) -> None:
         """Write ops in one entry, in order. Raises the same errors as `Sends.put`.
 
@@ -202,7 +213,7 @@ class Admission:
         settled: Callable[[WriteOutcome], None] | None = None,
         applied: Settled | None = None,
         responses: Sequence[Response] = (),
-        pace: Pace = Pace.AT_COMMIT,
+        pace: Pace = Pace.PROMPT,
     ) -> None:
         term = self.leader_term.leading
         if not ops:
@@ -223,10 +234,20 @@ class Admission:
             batch.callbacks.append(as_callback(settled))
         if applied is not None:
             batch.when_applied.append(applied)
-        if pace is Pace.ONCE_APPLIED:
-            batch.when_applied += [responding(response) for response in responses if not response.oneway]
+        if pace is Pace.DELIVERING:
+            batch.callbacks += [
+                partial(self._deliver, batch, response) for response in responses if not response.oneway
+            ]
         else:
             batch.responses += [(response, plain_ok(response)) for response in responses if not response.oneway]
+
+    def _deliver(self, batch: OpenBatch, response: Response, outcome: WriteOutcome, replies: Replies) -> None:
+        if outcome.result not in (EntryFate.OK, EntryFate.SHORT):
+            responding(response)(outcome, replies)
+        elif self.leader_term.owner.commit >= batch.index:
+            responding(response)(OK, replies)
+        else:
+            batch.when_applied.append(responding(response))
 
     # --- topics and consumer groups
 

@@ -319,6 +319,7 @@ class LeaderTerm:
 class _NoOwner:
     """The placeholder owner until `attach` is called."""
 
+    commit = 0
     has_capacity = True
     shortage = ""
     next_shortfall = Shortfall.NONE

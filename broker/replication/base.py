@@ -364,6 +364,11 @@ class SourceOwner(Protocol):
         ...
 
     @property
+    def commit(self) -> int:
+        """The index of the newest entry that is known to be committed."""
+        ...
+
+    @property
     def has_capacity(self) -> bool:
         """False while too much data is uncommitted or undispatched. New requests must then get SYSTEM_BUSY."""
         ...

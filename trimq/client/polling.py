@@ -50,6 +50,7 @@ class Flow:
         self.brisk = anyio.Event()
         self.claimed = 0
         """The number of handlers for which pops are in flight."""
+        self._released: anyio.Event | None = None
 
     def set_brisk(self, is_brisk: bool) -> None:
         if is_brisk:
@@ -58,10 +59,20 @@ class Flow:
             self.brisk = anyio.Event()
 
     def claim(self, waiting: int) -> int:
-        """Return for how many of the waiting handlers the next pop asks. Subtract that from `claimed` when it ends."""
-        count = max(min(waiting - self.claimed, waiting // 2 if self.brisk.is_set() else waiting), 0)
+        """Return for how many of the waiting handlers the next pop asks. Call `release` when it has ended."""
+        count = max(min(waiting - self.claimed, (waiting + 1) // 2 if self.brisk.is_set() else waiting), 0)
         self.claimed += count
         return count
+
+    def release(self, count: int) -> None:
+        self.claimed -= count
+        if self._released is not None:
+            self._released.set()
+            self._released = None
+
+    async def next_release(self) -> None:
+        self._released = self._released or anyio.Event()
+        await self._released.wait()
 
 
 def readable_groups(route: Route | None) -> list[str]:

@@ -348,6 +348,9 @@ class PopConsumer:
         elif place in self._backlogs:
             ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
         count, refetches = flow.claim(count), self._refetches
+        if flow.claimed and not (count or ahead):  # the other pop asks for all of them
+            await flow.next_release()
+            return
         if ahead:
             self._prefetching.add(place)
         try:
@@ -381,7 +384,7 @@ class PopConsumer:
             if ahead and self._refetches != refetches:
                 self._leases.withdraw()  # the notice has overtaken this response
         finally:
-            flow.claimed -= count
+            flow.release(count)
             if ahead:
                 self._prefetching.discard(place)
                 engine.notify()

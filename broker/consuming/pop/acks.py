@@ -116,7 +116,8 @@ class AckProcessor(Component):
             topic = real_topic(ack.topic, ack.group, int(ack.retry) if ack.retry in ("0", "1", "2", "3") else -1)
             offsets = ack.offsets()
             try:
-                cursor = self._handles.cursor(ack.group, topic, ack.queue, offsets[0] if offsets else 0, ack.pop_ms)
+                first = offsets[0] if offsets else 0
+                cursor = self._handles.cursor(ack.group, topic, ack.queue, first, ack.pop_ms, is_ack=True)
             except (Refused, QueueElsewhere):
                 skipped.append(offsets)
             else:
@@ -187,10 +188,11 @@ class AckProcessor(Component):
         return until_ms if is_valid else None
 
     def _cursor(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> Cursor:
-        return self._handles.cursor(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
+        place = header.consumer_group, header.topic, header.queue_id, header.offset
+        return self._handles.cursor(*place, handle.pop_ms, is_ack=isinstance(header, AckHeader))
 
     def _write(self, change: Change, responses: Sequence[Response], *, may_wait: bool) -> None:
-        self._cursors.write(change, responses, Pace.LINGERING if may_wait else Pace.AT_COMMIT)
+        self._cursors.write(change, responses, Pace.LINGERING if may_wait else Pace.PROMPT)
         self._counters.pop_acks += sum(map(len, change.finished.values()))
 
 

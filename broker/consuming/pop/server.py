@@ -146,7 +146,7 @@ class PopServer(Component):
             responses.append(Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame))
         for part in got.parts:
             part.lease(change, lease)
-        self._cursors.write(change, responses, Pace.ONCE_APPLIED if wait.unwritten else Pace.AT_COMMIT)
+        self._cursors.write(change, responses, Pace.DELIVERING if wait.unwritten else Pace.PROMPT)
         wait.subscription.strategy.taken(wait, got.parts)
         if not found:
             return False

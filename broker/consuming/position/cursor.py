@@ -171,7 +171,7 @@ class Cursors(Component):
 
     # --- writing
 
-    def write(self, change: Change, responses: Sequence[Response] = (), pace: Pace = Pace.AT_COMMIT) -> None:
+    def write(self, change: Change, responses: Sequence[Response] = (), pace: Pace = Pace.PROMPT) -> None:
         """Log a change. Even an empty one is written, so that the response to a repeat waits for the original.
 
         Raises the errors of `Admission.put_ops`.

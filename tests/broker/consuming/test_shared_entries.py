@@ -1,20 +1,23 @@
 """A held pop's lease shares the entry that stores its message, and an acknowledgement shares the next write's."""
 
+import random
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
 
+from broker.config import Strategy
 from broker.log.leader_term import LINGER_S
 from tests.broker.helpers.pop import committed, send
-from tests.broker.machines import open_cluster
+from tests.broker.machines import open_cluster, open_master_slave
 from tests.broker.pop_user import PopUser
 from tests.broker.support import open_user
+from tests.client.helpers.clusters import in_cluster
+from tests.spec.deployment import Setup
 from trimq.message.properties import PRIORITY
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.pop import ack_request
-
-pytestmark = pytest.mark.trio
 
 
 class Stage:
@@ -48,8 +51,8 @@ class Stage:
 
 
 @asynccontextmanager
-async def staged(attributes=""):
-    async with open_cluster() as cluster:
+async def staged(attributes="", opened=open_cluster):
+    async with opened() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user, trio.open_nursery() as nursery:
             topic = {"topic": "T", "readQueueNums": "4", "writeQueueNums": "4", "perm": "6", "attributes": attributes}
@@ -60,6 +63,7 @@ async def staged(attributes=""):
             yield stage
 
 
+@pytest.mark.trio
 async def test_a_message_and_its_lease_are_one_entry(autojump_clock):
     async with staged() as stage:
         await stage.hold()
@@ -70,6 +74,7 @@ async def test_a_message_and_its_lease_are_one_entry(autojump_clock):
         assert await stage.consumer.pop() == []
 
 
+@pytest.mark.trio
 async def test_the_lease_outlasts_its_leader(autojump_clock):
     async with staged() as stage:
         await stage.hold()
@@ -84,6 +89,7 @@ async def test_the_lease_outlasts_its_leader(autojump_clock):
             assert await committed(consumer, 0) == 1
 
 
+@pytest.mark.trio
 async def test_nothing_is_delivered_before_its_commit(autojump_clock):
     async with staged() as stage:
         await stage.hold()
@@ -93,17 +99,82 @@ async def test_nothing_is_delivered_before_its_commit(autojump_clock):
     assert stage.bodies == []
 
 
+@pytest.mark.trio
 async def test_a_lease_that_ends_before_its_message_can_be_read_loses_nothing(autojump_clock):
     async with staged() as stage:
         await stage.hold(invisible_ms=1)
         stage.delay_a_sync(stage.leader)
         await send(stage.consumer, 1)
-        assert stage.bodies == [], "its followers have committed it, but the leader cannot serve it yet"
         await trio.sleep(15)
         assert stage.bodies == [b"0"]
         assert [each.body for each in await stage.consumer.pop()] == [b"0"]
 
 
+@pytest.mark.trio
+async def test_the_leaders_disk_delays_no_delivery(autojump_clock):
+    async with staged() as stage:
+        await stage.hold()
+        stage.delay_a_sync(stage.leader)
+        await send(stage.consumer, 1)
+        await trio.sleep(0.01)
+        (popped,) = stage.popped
+        assert await stage.consumer.hide(popped, 0) == ResponseCode.SYSTEM_BUSY
+        assert await stage.consumer.ack(popped) == 0
+
+
+@pytest.mark.trio
+async def test_a_master_delivers_only_what_all_slaves_in_sync_have(autojump_clock):
+    async with staged(opened=partial(open_master_slave, Strategy.SYNC)) as stage:
+        await stage.hold()
+        stage.cluster.world.disk("n2/broker-a").stall("write", 0.25, times=1)
+        await send(stage.consumer, 1)
+        await trio.sleep(0.1)
+        assert stage.bodies == []
+        await trio.sleep(0.5)
+        assert stage.bodies == [b"0"]
+
+
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("handlers", [4, 7])
+def test_two_pops_take_no_more_than_the_free_handlers(handlers, seed):
+    started, rng = [], random.Random(seed)
+
+    async def work(message):
+        started.append(message.text)
+        await trio.sleep(5)
+
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        async with (
+            cluster.connect() as other,
+            trio.open_nursery() as nursery,
+            mq.pop("t", group="g") as first,
+            other.pop("t", group="g") as second,
+        ):
+            for consumer in first, second:
+                nursery.start_soon(partial(consumer.run, work, concurrency=handlers))
+            await trio.sleep(1)
+            for number in range(2 * handlers):
+                nursery.start_soon(mq.send, "t", str(number))
+                await trio.sleep(rng.expovariate(200))
+            await trio.sleep(0.1)
+            assert len(started) == 2 * handlers
+
+    scenario()
+
+
+@pytest.mark.trio
+async def test_a_skip_passes_what_is_leased_but_not_visible(autojump_clock):
+    async with staged() as stage:
+        await stage.hold()
+        stage.delay_a_sync(stage.leader)
+        await send(stage.consumer, 1)
+        skip = {"group": "g", "topic": "T", "timestamp": "-1", "isForce": "true"}
+        assert (await stage.user.request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, skip)).code == 0
+        assert await stage.consumer.pop() == []
+
+
+@pytest.mark.trio
 async def test_a_filter_applies(autojump_clock):
     async with staged() as stage:
         await stage.hold(exp="wanted", exp_type="TAG")
@@ -115,6 +186,7 @@ async def test_a_filter_applies(autojump_clock):
         assert (stage.bodies, stage.entries - before) == ([b"1"], 1)
 
 
+@pytest.mark.trio
 async def test_no_message_overtakes_an_uncommitted_one_of_a_higher_priority(autojump_clock):
     async with staged("+message.type=PRIORITY") as stage:
 
@@ -131,6 +203,7 @@ async def test_no_message_overtakes_an_uncommitted_one_of_a_higher_priority(auto
         assert stage.bodies == [b"3"]
 
 
+@pytest.mark.trio
 async def test_an_acknowledgement_waits_briefly_for_another_write(autojump_clock):
     async with staged() as stage:
         await send(stage.consumer, 3)
@@ -148,6 +221,7 @@ async def test_an_acknowledgement_waits_briefly_for_another_write(autojump_clock
 
 
 @pytest.mark.parametrize("order", [{"order": True}, {"order": True, "by_key": True}])
+@pytest.mark.trio
 async def test_an_acknowledgement_that_a_lane_waits_for_does_not(autojump_clock, order):
     async with staged() as stage:
         await send(stage.consumer, 1)
