@@ -325,7 +325,7 @@ class OffsetAdmin(Component):
                     f"offset {header.offset} is out of range: queue {queue.number} has offsets {low} to {end}",
                 )
             return header.offset
-        if header.timestamp < 0:
+        if header.timestamp < 0 or header.timestamp > self._admission.view.log_time:
             return queue.pending_end()  # a message can be leased before it is visible
         return min(max(await queue.offset_at(header.timestamp), low), end)
 

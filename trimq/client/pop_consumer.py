@@ -378,7 +378,8 @@ class PopConsumer:
             else:
                 self._backlogs.discard(place)
             is_quick = bool(found) and self._loop.now() - began < BRISK_S
-            flow.set_brisk(is_quick and not (options.ordered or more) and engine.takers >= len(found) + 2)
+            has_handlers_for_two = engine.takers - len(found) >= 2
+            flow.set_brisk(is_quick and has_handlers_for_two and not (options.ordered or more))
             engine.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
             self._arrived(group, topic, wanted, found, prefetched=ahead > 0)
             if ahead and self._refetches != refetches:

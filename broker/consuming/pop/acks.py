@@ -116,8 +116,7 @@ class AckProcessor(Component):
             topic = real_topic(ack.topic, ack.group, int(ack.retry) if ack.retry in ("0", "1", "2", "3") else -1)
             offsets = ack.offsets()
             try:
-                first = offsets[0] if offsets else 0
-                cursor = self._handles.cursor(ack.group, topic, ack.queue, first, ack.pop_ms, is_ack=True)
+                cursor = self._handles.cursor(ack.group, topic, ack.queue, offsets[0] if offsets else 0, ack.pop_ms)
             except (Refused, QueueElsewhere):
                 skipped.append(offsets)
             else:
@@ -182,14 +181,14 @@ class AckProcessor(Component):
         elif header.event:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"event must be {STARTED}, {FAILED} or {ABANDONED}")
         elif header.suspend:
-            is_valid = cursor.release(change, pop_ms, offset, until_ms, at_once=not header.invisible_time)
+            at_once = not header.invisible_time and not self._cursors.is_unwritten(cursor.key, offset)
+            is_valid = cursor.release(change, pop_ms, offset, until_ms, at_once=at_once)
         else:
             is_valid = cursor.extend(change, pop_ms, offset, until_ms)
         return until_ms if is_valid else None
 
     def _cursor(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> Cursor:
-        place = header.consumer_group, header.topic, header.queue_id, header.offset
-        return self._handles.cursor(*place, handle.pop_ms, is_ack=isinstance(header, AckHeader))
+        return self._handles.cursor(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
 
     def _write(self, change: Change, responses: Sequence[Response], *, may_wait: bool) -> None:
         self._cursors.write(change, responses, Pace.LINGERING if may_wait else Pace.PROMPT)

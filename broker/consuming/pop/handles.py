@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker.metadata.retry_topics import acknowledged_topic
-from broker.replication.base import Overloaded
 from broker.server.request import Refused
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
@@ -27,11 +26,10 @@ class Handles:
         self._queues = queues
         self._cursors = cursors
 
-    def cursor(self, group: str, topic: str, number: int, offset: int, pop_ms: int, *, is_ack: bool = False) -> Cursor:
+    def cursor(self, group: str, topic: str, number: int, offset: int, pop_ms: int) -> Cursor:
         """Return the cursor of a popped message, given the topic under which it is acknowledged.
 
-        Raises `Refused` or `QueueElsewhere`, or `Overloaded` if the message is committed but cannot be read here yet.
-        An acknowledgement does not need to read it.
+        Raises `Refused` or `QueueElsewhere`.
         """
         view = self._admission.view
         consumers = view.group(group)
@@ -51,8 +49,6 @@ class Handles:
                 Reason.QUEUE_REMOVED.ext,
             )
         queue = self._queues.resolve(info, number)
-        if not is_ack and queue.bounds()[1] <= offset < queue.pending_end():
-            raise Overloaded("the message is still being written: try again")
         if not 0 <= offset <= (end := queue.pending_end()):
             raise Refused(
                 ResponseCode.NO_MESSAGE,

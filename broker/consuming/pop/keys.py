@@ -155,7 +155,7 @@ class KeyOrder(Component):
         if chains.paused_until and trio.current_time() < chains.paused_until:
             return None
         if missing := chains.sync(cursor):
-            if missing[-1] >= queue.bounds()[1]:  # an unordered member has leased it early
+            if self._cursors.is_unwritten(queue.key, missing[-1]):  # an unordered member has leased it early
                 return None
             raise KeysUnknown(cursor, queue, chains, missing)
         return chains

@@ -187,9 +187,7 @@ class PopSelector(Component):
         if wait.active and not wait.query_only:
             self._subscriptions.check_unbound(wait.group)
         self._adopt_retries(wait)
-        wait.contest = self._other_filters.contest(
-            wait.group, wait.topic, wait.reply, wait.filter, waits=wait.reports_starts
-        )
+        wait.contest = self._other_filters.contest(wait.group, wait.topic, wait.reply, wait.filter, waits=wait.is_trimq)
         try:
             return self._gather(wait)
         except StartUnknown as missing:

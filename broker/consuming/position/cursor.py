@@ -124,6 +124,11 @@ class Cursors(Component):
         """Return whether a group has a pop position in a queue, by the applied state."""
         return self._admission.state.tables.pop.queue(gid, key) is not None
 
+    def is_unwritten(self, key: int, offset: int) -> bool:
+        """Return whether a message is in the leader's view, but cannot be read yet. It may have been leased early."""
+        queue = self._queues.find(key)
+        return queue is not None and queue.bounds()[1] <= offset < queue.pending_end()
+
     def has_leases(self, gid: int) -> bool:
         return bool(self._admission.view.tables.pop.places_of(gid))
 

@@ -168,8 +168,8 @@ class LeaseExpiry(Component):
         await self._replicator.capacity()
         expired = _Expired()
         for timer in due:
-            if (queue := self._queues.find(timer.key)) and queue.bounds()[1] <= timer.last < queue.pending_end():
-                self._postpone(timer)  # it was leased early, and cannot be read yet
+            if self._cursors.is_unwritten(timer.key, timer.last):
+                self._postpone(timer)
                 continue
             is_blocking = timer.lease.is_in_batch and not timer.lease.is_ready
             try:

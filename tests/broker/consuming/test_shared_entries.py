@@ -16,8 +16,8 @@ from tests.broker.support import open_user
 from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import Setup
 from trimq.message.properties import PRIORITY
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.pop import ack_request
+from trimq.wire.codes import RequestCode
+from trimq.wire.pop import ack_request, hide_request
 
 
 class Stage:
@@ -111,15 +111,21 @@ async def test_a_lease_that_ends_before_its_message_can_be_read_loses_nothing(au
 
 
 @pytest.mark.trio
-async def test_the_leaders_disk_delays_no_delivery(autojump_clock):
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_the_leaders_disk_delays_no_delivery(autojump_clock, is_released):
     async with staged() as stage:
         await stage.hold()
         stage.delay_a_sync(stage.leader)
         await send(stage.consumer, 1)
         await trio.sleep(0.01)
         (popped,) = stage.popped
-        assert await stage.consumer.hide(popped, 0) == ResponseCode.SYSTEM_BUSY
-        assert await stage.consumer.ack(popped) == 0
+        request = (
+            hide_request("g", "T", popped.handle, 0, release=True)
+            if is_released
+            else ack_request("g", "T", popped.handle)
+        )
+        assert (await stage.user.request(request.code, request.ext)).code == 0
+        assert [each.body for each in await stage.consumer.pop(hold_ms=2_000)] == [b"0"] * is_released
 
 
 @pytest.mark.trio
@@ -164,12 +170,13 @@ def test_two_pops_take_no_more_than_the_free_handlers(handlers, seed):
 
 
 @pytest.mark.trio
-async def test_a_skip_passes_what_is_leased_but_not_visible(autojump_clock):
+@pytest.mark.parametrize("timestamp", [-1, 1 << 50])
+async def test_a_skip_passes_what_is_leased_but_not_visible(autojump_clock, timestamp):
     async with staged() as stage:
         await stage.hold()
         stage.delay_a_sync(stage.leader)
         await send(stage.consumer, 1)
-        skip = {"group": "g", "topic": "T", "timestamp": "-1", "isForce": "true"}
+        skip = {"group": "g", "topic": "T", "timestamp": str(timestamp), "isForce": "true"}
         assert (await stage.user.request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, skip)).code == 0
         assert await stage.consumer.pop() == []
 
