@@ -24,7 +24,6 @@ from broker.log.resends import ResponseTracker, TermTails
 from broker.metadata.ops import Op, encode_op, queue_of, tid_of
 from broker.replication.base import NO_LEADER, EntryFate, NotLeading, Overloaded, Shortfall, WriteOutcome
 from broker.replication.receipts import Receipts
-from raft.env import Signal
 from trimq.remoting.server import Replies
 
 if TYPE_CHECKING:
@@ -110,7 +109,7 @@ class LeaderTerm:
         """Each returns ops that precede every request of a term. They are written whatever the backlog."""
         self.readers_of: Callable[[str], Sequence[str]] = lambda _topic: ()
         """Returns the consumer groups whose connected members share a topic's messages."""
-        self.lingering = Signal()
+        self.lingering = trio.Event()
         """Set when the open batch is not due."""
         self._queues = queues
         self._scanned: LeaderView | None = None
@@ -302,6 +301,7 @@ class LeaderTerm:
         """Form entries for the lingering batches that no other write has joined."""
         while True:
             await self.lingering.wait()
+            self.lingering = trio.Event()
             if (term := self.present) is not None and (batch := term.batches.current) is not None:
                 await trio.sleep(LINGER_S)
                 if term.batches.current is batch:
