@@ -162,6 +162,7 @@ class TopicAdmin(Component):
         known = self._state.topics.get(header.topic.encode())
         _check_new(header, least=0 if known is not None and not known.write_queues else 1)
         await self._check_limits(request, header)
+        is_new = known is None and not self._record(header.topic).parts
         if header.auto:
             await self._create_automatically(header)
         else:
@@ -175,7 +176,7 @@ class TopicAdmin(Component):
                 await self._admission.apply(ops)
         await self._publish([header.topic])
         holders = ",".join(sorted(self._record(header.topic).shares)) if header.groups else ""
-        return request.success({"recorded": holders} if holders else {})
+        return request.success({"recorded": holders, "isNew": str(int(is_new))} if holders else {})
 
     def _record(self, topic: str) -> Record:
         return self._state.rows.get(RECORDS, (catalog.TOPIC, topic)) or Record()

@@ -292,7 +292,10 @@ class TopicAdmin(AdminBase):
                 with anyio.move_on_after(ATTEMPT_S), suppress(Disconnected, NoRoute):
                     await create()
             else:
-                recorded = (await create()).ext.get("recorded", "").split(",")
+                response = await create()
+                recorded = response.ext.get("recorded", "").split(",")
+                if response.ext.get("isNew") == "1":  # it has no keys yet, so a group that is just joining may have it
+                    ext = {**ext, "groups": ",".join(chosen)}
         return Topic(name, dict.fromkeys(chosen, queues))
 
     async def _check_keys_may_move(self, name: str, shares: Mapping[str, int]) -> None:
