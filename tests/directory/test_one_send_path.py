@@ -25,7 +25,7 @@ async def in_call_order(nursery, call, *arguments):
 @pytest.mark.parametrize("seed", range(6))
 def test_the_concurrent_sends_of_a_key_are_stored_in_call_order(seed):
     """Some callers give up, and with an odd seed a replica group restarts meanwhile."""
-    rng, acknowledged = random.Random(seed), set()
+    rng, acknowledged, unplaced = random.Random(seed), set(), set()
 
     async def send(producer, numbers, key, is_idempotent, patience_s):
         batch = [message(number, key, is_idempotent and number == numbers[0]) for number in numbers]
@@ -36,6 +36,8 @@ def test_the_concurrent_sends_of_a_key_are_stored_in_call_order(seed):
                 assert patience_s < 1
             else:
                 acknowledged.update(numbers)
+        if "orders" not in producer._partitioners.known:  # it gave up before it had a queue
+            unplaced.update(numbers)
 
     async def restart(machine):
         await machine.kill()
@@ -57,7 +59,7 @@ def test_the_concurrent_sends_of_a_key_are_stored_in_call_order(seed):
                     )
                     await trio.sleep(rng.choice([0] * 9 + [0.01]))
             counts = producer.statistics()
-            assert (counts.in_flight, counts.stored + counts.not_stored + counts.unknown) == (0, sent)
+            assert (counts.in_flight, counts.stored + counts.not_stored + counts.unknown) == (0, sent - len(unplaced))
             assert not producer._in_flight._turns.lines
             async with mq.pull() as reader:
                 return [(each.order_key, int(each.text)) async for each in reader.iterate("orders")]

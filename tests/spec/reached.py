@@ -56,8 +56,8 @@ def counting(reached: Counter[str]) -> Iterator[None]:
         return counted
 
     def batches(send):
-        async def counted(self, messages, deadline):
-            confirmed = await send(self, messages, deadline)
+        async def counted(self, messages, deadline, **options):
+            confirmed = await send(self, messages, deadline, **options)
             reached["batched acknowledgements"] += len(confirmed)
             return confirmed
 

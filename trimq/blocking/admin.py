@@ -27,7 +27,8 @@ from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
 from trimq.admin.quotas import QuotaUse
 from trimq.admin.replica_groups import Cluster, Drained, GroupReport, Membership, Node, Replication
 from trimq.admin.session import Outcome, ReplicaAddress
-from trimq.admin.topics import READ_WRITE, QueueRange, Rate, Topic, TopicDetails, TopicInfo, TopicTotal
+from trimq.admin.topic_requests import READ_WRITE
+from trimq.admin.topics import QueueRange, Rate, Topic, TopicDetails, TopicInfo, TopicTotal
 from trimq.client.job_status import JobStatus
 from trimq.client.model import Message, Position, Queue, Timed
 from trimq.client.model import Received as AsyncReceived

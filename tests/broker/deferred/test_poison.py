@@ -13,6 +13,7 @@ from broker.logical.transit import TransitForwarder
 from broker.producing.send import SendProcessor
 from broker.store.message_store import MessageStore
 from broker.topics.compaction import Compaction
+from broker.topics.queue import LocalQueue
 from tests.broker.helpers.logical_queues import B, Site, run
 from tests.broker.machines import open_cluster
 from tests.broker.pop_user import PopUser
@@ -198,6 +199,7 @@ async def test_a_held_request_that_fails_gets_an_error_and_the_replica_serves(ki
                 nursery.start_soon(held)
                 await trio.sleep(1)
                 patch.setattr(MessageStore, "get", fails)
+                patch.setattr(LocalQueue, "read_unwritten", fails)
                 await user.send("T", b"second")
         assert await bodies(user, "T") == [b"first", b"second"]
 
