@@ -34,7 +34,7 @@ class Loan(Struct, frozen=True, kw_only=True, omit_defaults=True):
     finished: tuple[int, ...] = ()
     """Those that it has finished since, until a holder's progress includes them."""
     attempts: tuple[tuple[int, int], ...] = ()
-    """Those that it has given back after a failure, each with the number of its next attempt, for as long."""
+    """Those that it has given back after a failure, each with the number of its next attempt."""
 
     def running_at(self, now_ms: int) -> tuple[int, ...]:
         return self.running if now_ms < self.until_ms else ()
