@@ -153,6 +153,21 @@ async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, 
         assert "broker-a" in gaps
 
 
+@pytest.mark.trio
+async def test_a_redrive_does_not_skip_a_replica_group_that_has_just_failed(monkeypatch, autojump_clock):
+    async def refuse(message):
+        raise trimq.DeadLetter("no")
+
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        async with mq.pop("T", group="billing", start=trimq.Start.FIRST) as consumer:
+            with trio.move_on_after(2):
+                await consumer.run(refuse)
+        async with mq.admin.dead_letters("billing") as letters:
+            await site.lose_group()
+            with pytest.raises(NoRoute, match="broker-a is down"):
+                _ = [done async for done in letters.redrive()]
+
+
 @in_cluster(Setup(nodes=3), groups=1)
 async def test_lists_come_from_the_leader_and_not_from_a_follower_that_lags(cluster, mq):
     await mq.admin.create_topic("old")

@@ -673,10 +673,11 @@ class DeadLetters:
         return topic
 
     async def _queues(self) -> Sequence[Queue]:
-        try:
-            return await self._reader.queues(self._topic)
-        except NoRoute:
-            return ()  # the group has never had a dead letter
+        queues: Sequence[Queue] = ()
+        with suppress(NoRoute):  # the group has never had a dead letter
+            queues = await self._reader.queues(self._topic)
+        await self._session.require_all(topic=self._topic)  # the route leaves out a replica group that is down
+        return queues
 
     async def _create_redrive_group(self, replica_group: str) -> None:
         """Create the redrive group, for brokers that do not create consumer groups on first use."""
