@@ -25,7 +25,7 @@ from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
 
-__all__ = ["TEMPLATE_PERM", "AdvertisedTopics", "RoutePage", "registration_body"]
+__all__ = ["TEMPLATE_PERM", "AdvertisedTopics", "RoutePage", "key_map", "registration_body"]
 
 PAGE_BYTES: Final = 128 << 10
 TEMPLATE_PERM: Final = 7
@@ -63,6 +63,19 @@ def _object(members: bytearray) -> Raw:
     return Raw(b"".join((b"{", memoryview(members)[:-1], b"}")))
 
 
+def key_map(state: GroupState, topic: Topic) -> dict[str, int]:
+    """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
+    rows = state.rows
+    if topic.renumbers or (header := rows.single(HEADER)) is None:
+        return {}
+    members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
+    shares = record.shares if record is not None else {}
+    if len(shares) <= 1 and (origin := state.topics.spreading.get(topic.name)):
+        own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
+        shares = first_shares(own, origin, members)
+    return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
+
+
 class AdvertisedTopics:
     """The topics of one replica group, with the permissions that a configuration leaves them."""
 
@@ -84,20 +97,11 @@ class AdvertisedTopics:
         if info is None:
             return None
         perm = info.perm & (self._config.permission | PERM_INHERIT)
-        flags, keys = route_flags(self._state.tables, info), UNSET if self._is_copy else self._key_map(info) or UNSET
+        flags, keys = (
+            route_flags(self._state.tables, info),
+            UNSET if self._is_copy else key_map(self._state, info) or UNSET,
+        )
         return structs.replace(topic_config(info), perm=perm, topicSysFlag=flags, keyMap=keys)
-
-    def _key_map(self, topic: Topic) -> dict[str, int]:
-        """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
-        rows = self._state.rows
-        if topic.renumbers or (header := rows.single(HEADER)) is None:
-            return {}
-        members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
-        shares = record.shares if record is not None else {}
-        if len(shares) <= 1 and (origin := self._state.topics.spreading.get(topic.name)):
-            own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
-            shares = first_shares(own, origin, members)
-        return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
 
     def table(self) -> Iterator[RoutePage]:
         """Yield the whole table, in at least one page. Each is read only when the one before it has been used."""

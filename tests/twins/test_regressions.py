@@ -166,6 +166,16 @@ EXAMPLES = {
         ),
         seed=68449,
     ),
+    "idempotent sends create a deleted topic again": program(
+        TWO,
+        ORDERED_TASK,
+        Send(count=8),
+        DeleteTopic(after_s=0.5),
+        Wait(),
+        Send(count=8, idempotent=True),
+        Wait(),
+        Send(count=20, apart_s=0.01),
+    ),
     "idempotent sends stay with the former queues": program(
         ONE,
         POP_BY_KEY,

@@ -19,6 +19,7 @@ import trio
 
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.other_groups import OtherGroups
+from broker.cluster.route_pages import key_map
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.metadata.idempotency import KEYS, KEYS_ADOPTED, PLACEMENTS, KeyPlacement
@@ -186,10 +187,14 @@ class Placements(Component):
         down = await self._owners.down(name) if addresses else []
         topic, known = self._topic(tid), self._known(tid)
         before = Placement() if known is None else known.placement
-        wanted = self._derive(topic, found, before, {group for group, address in addresses.items() if not address})
+        silent = {group for group, address in addresses.items() if not address}
+        # A running replica group may be about to create the topic, or to register it.
+        expected = {group: n for group, n in key_map(self._admission.state, topic).items() if addresses.get(group)}
+        wanted = self._derive(topic, found, before, silent, expected)
         if known == (wanted, True):
             return
-        others = {*before.members, *down, *(each.brokerName for each in found.brokerDatas)} & addresses.keys()
+        routed = [each.brokerName for each in found.brokerDatas]
+        others = {*before.members, *down, *expected, *routed} & addresses.keys()
         if absent := sorted(group for group in others if not addresses[group]):
             raise _unavailable(f"{', '.join(absent)} is down, and may have some")
         if others and not self._others.may_log_in:
@@ -211,7 +216,9 @@ class Placements(Component):
             raise _unavailable("the topic was deleted")
         return topic
 
-    def _derive(self, topic: Topic, found: TopicRouteData, before: Placement, down: set[str]) -> Placement:
+    def _derive(
+        self, topic: Topic, found: TopicRouteData, before: Placement, down: set[str], expected: Mapping[str, int]
+    ) -> Placement:
         """Return the placement according to a route, in which this replica group's own part may lag."""
         if topic.renumbers:
             owners = {number: group for number, group in enumerate(before.owners) if group in down}
@@ -220,7 +227,7 @@ class Placements(Component):
             if missing := [number for number in range(topic.write_count) if number not in owners]:
                 raise _unavailable(f"queue {missing[0]} is moving, or its owner is down")
             return Placement(owners=tuple(owners[number] for number in range(topic.write_count)))
-        counts = {group: count for group, count in before.groups if group in down}
+        counts = {**expected, **{group: count for group, count in before.groups if group in down}}
         for each in found.queueDatas:
             counts[each.brokerName] = each.writeQueueNums if takes_keys(each.perm, each.topicSysFlag) else 0
         if counts.get(self._name) != 0:  # only the route shows `wipeWritePerm`, and the others follow it
@@ -288,7 +295,7 @@ class Placements(Component):
         if down := await self._owners.down(topic.name):
             return f"{', '.join(down)} is down"
         found = await self._owners.route(topic.name, max_age_s=0)
-        heirs, problem = self._derive(topic, found, Placement(), set()).members, ""
+        heirs, problem = self._derive(topic, found, Placement(), set(), {}).members, ""
         if self._name in heirs:
             return "the topic is still writable here"
         heirs = heirs or {each.brokerName for each in found.queueDatas}  # any of them may become writable again
