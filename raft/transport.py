@@ -74,7 +74,7 @@ class TransportConfig:
 
     connect_timeout_s: float = 1.0
     hello_timeout_s: float = 2.0
-    backoff_min_s: float = 0.02
+    backoff_min_s: float = 0.005
     backoff_max_s: float = 0.5
     refused_backoff_s: float = 2.0
     """Delay before redialling after a session in which every group was refused."""

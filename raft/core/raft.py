@@ -22,8 +22,10 @@ election timeout and H is the heartbeat interval.
 - PreVote: a replica first requests pre-votes for term + 1, which changes no state. Only a quorum of granted pre-votes
   starts a real election.
 - Leader stickiness: a voter that received a message from a leader within the last E rejects votes and pre-votes, except
-  in a leadership transfer. A pre-vote that is rejected for this reason is retried after H/2.
+  in a leadership transfer. A pre-vote that is rejected for this reason is retried after H/2, or when that voter
+  campaigns in vain.
 - A replica with a long apply backlog delays its campaign by one election timeout, unless its log is more up to date.
+- If the leader's process is gone, the survivors do not wait for their election timeouts (`link_down`).
 - When the requests of two pre-candidates cross, one of them withdraws (`_yields_to`).
 - A candidate persists its term and its own vote first. Its vote requests wait for that write, so the last entry that
   they name is durable, and its own vote counts only once the write completes. A random nonce per round keeps a late
@@ -423,8 +425,11 @@ class RaftCore:
             if self._contact_ms is not None and self._clock_ms - self._contact_ms > 2 * config.heartbeat_ms:
                 self._silent_since_ms = self._contact_ms
             self._contact_ms = None
-            soon = self._rng.randint(config.link_down_min_ms, config.link_down_max_ms)
+            # Two survivors that campaign at once agree on one of them (`_yields_to`). More could split the vote.
+            survivors = len(self.membership.voters) - 1 if self.membership is not None else 0
+            soon = self._rng.randint(0, config.link_down_ms * max(survivors - 2, 0))
             self._deadline_ms = min(self._deadline_ms, self._clock_ms + soon + self._apply_delay_ms)
+            self._tick_others()
 
     def link_up(self, node: NodeId, now_ms: int) -> None:
         """Record that `node` has (re)connected. Requests in flight are lost, so resume from its known progress."""
@@ -802,6 +807,10 @@ class RaftCore:
                 self._become_follower(self.term, NO_NODE)
             if self.behind and not (granted or sticky) and not self._is_up_to_date(request.last):
                 self._deadline_ms = self._clock_ms  # campaign now despite the apply backlog: the sender's log is older
+            was_sticky = self._votes.get(request.sender) is False and request.sender not in self.outvoted_by
+            if was_sticky and self.role == Role.PRE_CANDIDATE and not granted:  # now it has lost the leader too
+                del self._votes[request.sender]
+                self._request_votes()
             return
         if request.term > self.term and not sticky:
             self._become_follower(request.term, NO_NODE)

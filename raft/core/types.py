@@ -375,9 +375,8 @@ class RaftConfig:
     A late tick or message advances time by at most two ticks, so a stalled replica does not mistake its own pause for a
     leader failure.
     """
-    link_down_min_ms: int = 20
-    link_down_max_ms: int = 120
-    """The range to which the remaining election timeout is shortened when the leader's node refuses a reconnect."""
+    link_down_ms: int = 60
+    """When the leader's node refuses a reconnect, the longest delay of a campaign for each survivor beyond two."""
     window_requests: int = 2
     window_bytes: int = 4 << 20
     """In-flight limits per peer. A larger entry is allowed if it is the only one in flight."""

@@ -223,13 +223,33 @@ def test_a_leader_that_can_send_but_not_receive_is_replaced() -> None:
     assert leader.id in "bc"
 
 
+@pytest.mark.parametrize("noticing", [["bc"], ["b", "c"], ["c", "b"]])
+@pytest.mark.parametrize("lagging", ["", "b", "c"])
+def test_two_survivors_elect_a_leader_without_a_timer(noticing: list[str], lagging: str) -> None:
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    cluster.time(300)
+    if lagging:
+        cluster.cut("a", lagging)
+        cluster["a"].propose("x")
+        cluster.settle()
+    cluster["a"].crash()
+    for together in noticing:
+        for node in together:
+            cluster[node].core.link_down("a", cluster[node].now_ms)
+            cluster[node].turn()
+        cluster.settle()
+    assert cluster.leader().id not in ("a", lagging)
+    assert cluster.leader().core.term == 2
+
+
 def test_a_link_down_hint_brings_a_new_leader_in_a_fraction_of_the_timeout() -> None:
     for seed in range(20):
-        cluster = Cluster("abc", seed=seed)
+        cluster = Cluster("abcde", seed=seed)
         cluster.elect("a")
         cluster.time(300)
         cluster["a"].crash()
-        for node in "bc":
+        for node in "bcde":
             cluster[node].core.link_down("a", cluster[node].now_ms)
         start = cluster["b"].now_ms
         while cluster.leader() is None:
