@@ -16,6 +16,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Container, Iterable, Iterator
 from enum import IntEnum
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -198,6 +199,20 @@ class LeaseTable:
             return {}
         return dict(sorted((offset, lease) for lease, offsets in self.rows() if lease.ordered for offset in offsets))
 
+    def blocking_span(self) -> tuple[Lease, int, int] | None:
+        """Of the leases that hold up the queue, return the one that ends last, and their first and last offsets."""
+        spans = [
+            (_highest(block, run.bits & -run.bits), _highest(block, run.bits), run.lease)
+            for block, runs in (self._blocks.items() if self.blocking else ())
+            for run in runs
+            if run.lease.is_in_batch and not run.lease.is_ready
+        ]
+        if not spans:
+            return None
+        spans.sort()
+        latest = max([lease for _, _, lease in spans], key=attrgetter("until_ms"))
+        return latest, spans[0][0], max([last for _, last, _ in spans])
+
     def first_ordered(self) -> int | None:
         for block in sorted(self._blocks) if self.ordered else ():
             if bits := _union(run for run in self._blocks[block] if run.lease.ordered):
@@ -284,6 +299,10 @@ def _union(runs: Iterable[_Run]) -> int:
     for run in runs:
         bits |= run.bits
     return bits
+
+
+def _highest(block: int, bits: int) -> int:
+    return (block << _SHIFT) + bits.bit_length() - 1
 
 
 def _offsets(block: int, bits: int) -> Iterator[int]:

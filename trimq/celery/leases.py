@@ -22,6 +22,7 @@ from trimq.client.engine import ALONE_MAX_S, POLL_S, Engine
 from trimq.client.model import EVERYTHING, Queue, Received, Start
 from trimq.client.options import PopOptions
 from trimq.client.outcomes import DONE, RELEASED, Ending, Outcome
+from trimq.client.polling import BRISK_S
 from trimq.client.pop_api import PopApi
 from trimq.client.read_only import ReadOnly
 from trimq.client.runner import RUNNING, SETTLING, WAITING
@@ -131,12 +132,19 @@ class Leases(shared.Leases[Lease]):
         return await self.api.at_any_replica(replica_group, pop)
 
     async def pop_at(
-        self, address: str, topic: str, replica_group: str, count: int, *, reports_starts: bool = False
+        self,
+        address: str,
+        topic: str,
+        replica_group: str,
+        count: int,
+        *,
+        reports_starts: bool = False,
+        waits: bool = False,
     ) -> list[Lease]:
-        """Lease up to `count` of the messages that are available now.
+        """Lease up to `count` of the messages that are available now or, if it `waits`, in a moment.
 
-        This does not use long polling, so that the broker cannot give a task to a consumer that has since become busy
-        or left. With `reports_starts`, the caller must pass the messages to `deliver`.
+        A long poll would let the broker give a task to a consumer that has since become busy or left.
+        With `reports_starts`, the caller must pass the messages to `deliver`.
         """
         now = anyio.current_time()
         found, _ = await self.api.pop(
@@ -146,7 +154,7 @@ class Leases(shared.Leases[Lease]):
             EVERYTHING,
             count=count,
             invisible_ms=round(self.invisible_s * 1000),
-            hold_s=0,
+            hold_s=BRISK_S if waits else 0,
             start=Start.FIRST,
             ordered=False,
             attempt="",

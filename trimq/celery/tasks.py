@@ -1,7 +1,10 @@
 """Consumes task queues within a channel's prefetch limit.
 
 For each replica group of a queue, the polling loop waits for the broker's notification and then pops as many messages
-as the limit allows. Only messages that are valid, due and addressed to this queue reach the application.
+as the limit allows. While tasks arrive briskly and the worker could start another, a pop waits in its place for a
+moment, and so gets its lease in the entry that stores the task.
+
+Only messages that are valid, due and addressed to this queue reach the application.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from trimq.celery.session import Session
 from trimq.celery.window import POP_MAX, Window
 from trimq.client.model import Queue
 from trimq.client.outcomes import DONE, RELEASED
-from trimq.client.polling import Pollers, readable_groups
+from trimq.client.polling import BRISK_S, Pollers, readable_groups
 from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, BadName, Denied, TrimqError
 from trimq.logs import library_log
@@ -322,6 +325,7 @@ class _Source:
         self._window = queue._reading.window
         self._after_miss = Backoff(queue._instance.rng, first_s=0.002, most_s=0.1)
         self._has_backlog = False
+        self._is_brisk = False
 
     async def wait_for_demand(self) -> None:
         """Return at once. Slots are reserved only once there are messages, so that idle queues take none."""
@@ -329,13 +333,17 @@ class _Source:
     async def poll(self, address: str) -> None:
         queue, leases, topic = self._queue, self._leases, self._topic
         had_backlog, self._has_backlog = self._has_backlog, False
-        if not had_backlog and not await leases.api.has_messages_at(address, self._group, topic, hold_s=HOLD_S):
+        was_brisk, self._is_brisk, began = self._is_brisk, False, anyio.current_time()
+        waits = was_brisk and not had_backlog and self._window.has_spare and leases.has_room(alone=False)
+        if not (had_backlog or waits) and not await leases.api.has_messages_at(
+            address, self._group, topic, hold_s=HOLD_S
+        ):
             await anyio.sleep(self._after_miss.next_s())
             return
         passed = queue._passed
-        async with self._window.reserve() as count:
+        async with self._window.reserve(only_half=waits) as count:
             with anyio.CancelScope(shield=True):  # every popped message must be delivered or released
-                pop = partial(leases.pop_at, address, topic, self._group, count, reports_starts=True)
+                pop = partial(leases.pop_at, address, topic, self._group, count, reports_starts=True, waits=waits)
                 found = await queue._pop_own(pop)
                 for lease in await queue._screen(found):
                     leases.deliver(lease, self._deliver)
@@ -344,9 +352,10 @@ class _Source:
             self._after_miss.reset()
         elif queue._passed > passed and topic != queue._own_topic:
             await anyio.sleep(SHARED_PAUSE_S)
-        elif not had_backlog:  # all idle workers are notified, so those that lose the race back off
+        elif not (had_backlog or waits):  # all idle workers are notified, so those that lose the race back off
             await anyio.sleep(self._after_miss.next_s())
-        self._has_backlog = len(found) >= min(count, 2)
+        self._has_backlog = len(found) >= (2 if waits else min(count, 2))
+        self._is_brisk = was_brisk if had_backlog else bool(found) and anyio.current_time() - began < BRISK_S
 
     def _deliver(self, lease: Lease) -> None:
         if self._queue._scope.cancel_called:

@@ -34,6 +34,11 @@ class Window:
         self._turn = anyio.Lock(fast_acquire=True)
         self._freed: anyio.Event | None = None
 
+    @property
+    def has_spare(self) -> bool:
+        """Whether half of the free slots can be reserved without keeping another queue waiting."""
+        return self._limit - self.used >= 2 and not self._paused_for
+
     def resize(self, prefetch_count: int) -> None:
         self._limit = prefetch_count or READ_AHEAD
         self.free(0)
@@ -62,7 +67,7 @@ class Window:
         self.free(0)
 
     @asynccontextmanager
-    async def reserve(self) -> AsyncIterator[int]:
+    async def reserve(self, *, only_half: bool = False) -> AsyncIterator[int]:
         """Wait for free slots, and reserve a fair share of them for the duration of the block. Yields the count."""
         self._contenders += 1
         count = 0
@@ -71,7 +76,7 @@ class Window:
                 while self.used >= self._limit or self._paused_for:
                     self._freed = anyio.Event()
                     await self._freed.wait()
-                count = min(ceil((self._limit - self.used) / self._contenders), POP_MAX)
+                count = min(ceil((self._limit - self.used) / (self._contenders + only_half)), POP_MAX)
                 self.used += count
             yield count
         finally:

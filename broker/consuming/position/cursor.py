@@ -689,11 +689,9 @@ class Cursor:
 
     def time_batch(self, grace_s: float = 0.0) -> bool:
         """Start the timer of the ordered leases, which expire together. Return whether they block the queue."""
-        blocking = self.blocking()
-        if blocking:
-            last = max(blocking.values(), key=lambda lease: lease.until_ms)
-            self._all.start_timer(self.gid, self.key, last, [*blocking], grace_s)
-        return bool(blocking)
+        if (span := self._leases.blocking_span()) is not None:
+            self._all.start_timer(self.gid, self.key, span[0], span[1:], grace_s)
+        return span is not None
 
     # --- copying
 
