@@ -144,7 +144,7 @@ class FrameReader:
 
     def feed(self, data: bytes) -> list[memoryview]:
         """Add received data, and return the frames that are now complete. Raises CodecError."""
-        whole = self._gather(data)
+        whole = self._gather(data) if self._size else data
         if whole is None:
             return []
         frames: list[memoryview] = []
@@ -159,7 +159,8 @@ class FrameReader:
                 break
             frames.append(view[at + 4 : at + 4 + size])
             at += 4 + size
-        self._keep(whole[at:] if at else whole, needed)
+        if self._size or at < end:
+            self._keep(whole[at:], needed)
         return frames
 
     def feed_one(self, data: bytes) -> memoryview | None:

@@ -206,15 +206,16 @@ class PeerDirectory:
 
         def found(member: Member) -> Member:
             client, link = self.client_address(member.id), self.link(member.id)
+            if not client or member.client_address in ("", client):
+                return member
             address = str(link.address) if link is not None and self.connected(member.id) else ""
             if member.id == self._settings.node_id:
                 address = next((peer.address for peer in self._settings.peers if peer.id == member.id), "")
-            has_moved = address and client and member.client_address not in ("", client)
-            return replace(member, address=address, client_address=client) if has_moved else member
+            return replace(member, address=address, client_address=client) if address else member
 
-        return replace(
-            membership, voters=tuple(map(found, membership.voters)), learners=tuple(map(found, membership.learners))
-        )
+        voters, learners = tuple(map(found, membership.voters)), tuple(map(found, membership.learners))
+        is_same = (voters, learners) == (membership.voters, membership.learners)
+        return membership if is_same else replace(membership, voters=voters, learners=learners)
 
     def meet(self, address: Address, hello: dict[str, Any], me: Introduction) -> Mismatch | Introduction:
         """Validate and record a peer's hello. Return its introduction or the mismatch.

@@ -66,6 +66,7 @@ GONE_WITHIN_S = 1.0
 """A connection that is refused within this time after the link broke means that the peer's process is gone."""
 PROBE_PAUSES_S = (0.005, 0.01, 0.02, 0.05, 0.1)
 """Delay before each liveness probe by the node that does not dial."""
+_NO_BODY = memoryview(b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -599,7 +600,6 @@ class PeerTransport:
     def _frames(self, link: PeerLink, session: PeerSession, frames: Sequence[memoryview]) -> None:
         """Decode the frames of one read, and deliver them in one call per group. Raises CodecError."""
         inbox: dict[str, list[tuple[list[Any], memoryview]]] = {}
-        empty = memoryview(b"")
         for frame in frames:
             header, body = split_frame(frame)
             kind = header[0]
@@ -609,7 +609,7 @@ class PeerTransport:
                 for message in header[1]:
                     if not isinstance(message, list) or len(message) < 2 or not isinstance(message[0], str):
                         raise CodecError("malformed message in a bundle")
-                    inbox.setdefault(message[0], []).append((message[1:], empty))
+                    inbox.setdefault(message[0], []).append((message[1:], _NO_BODY))
             elif kind == MESSAGE:
                 if len(header) < 3 or not isinstance(header[1], str):
                     raise CodecError("malformed message")

@@ -35,7 +35,7 @@ from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
 from broker.metadata.tables import Applied
 from broker.metadata.timers import Timers
 from broker.metadata.topics import Topics
-from broker.metadata.transactions import Transactions
+from broker.metadata.transactions import Half, HalfEnd, Transactions
 from broker.store.dispatch import Columns
 from broker.store.entry import Entry, EntryKind
 from broker.store.queue_index import Block, Blocks
@@ -55,6 +55,8 @@ UNIQ_KEY = b"UNIQ_KEY"
 _TOPIC_OPS = (ops.TopicPut, ops.TopicDel)
 _GROUP_OPS = (ops.GroupPut, ops.GroupDel)
 _ACCOUNT_OPS = (AccountPut, AccountDel)
+_PER_MESSAGE_OPS = frozenset({ops.LeasePut, ops.PopDone, ops.OffsetsPut, Half, HalfEnd})
+"""The frequent ops, which have no listeners."""
 
 
 class Deleted(NamedTuple):
@@ -199,7 +201,8 @@ class GroupState:
                 elif isinstance(op, ops.TopicPut) and op.tid not in self.topics.by_id:
                     self.new_topics.add(op.tid, self.log_time, entry.position)
                 self.tables.apply(op, log_time, entry.position)
-                self._note(entry, op)
+                if type(op) not in _PER_MESSAGE_OPS:
+                    self._note(entry, op)
         for op in audited:  # last, because the entry may end with the time
             self.tables.apply(op, self._wall_time(log_time))
         if deleted is not None:

@@ -538,7 +538,8 @@ class RaftCore:
     def _advance(self, now_ms: int) -> None:
         passed = now_ms - self._now_ms
         self._now_ms = now_ms
-        self._clock_ms += max(0, min(passed, 2 * self.config.tick_ms))
+        if passed > 0:
+            self._clock_ms += min(passed, 2 * self.config.tick_ms)
 
     def _reset_election_timer(self) -> None:
         """Restart the election timer with a new random timeout from [E, 2E), plus the rank and backlog delays."""
