@@ -427,7 +427,7 @@ class LiteBacklog:
             wanted = [
                 message
                 for message in messages
-                if (message.name or queue.topic.holds_copies) and not includes(finished, message.offset)
+                if (message.name or queue.topic.holds_copies) and not (finished and includes(finished, message.offset))
             ]
             self._enqueue(
                 key, {message.offset: message.name for message in wanted if message.offset >= unread}, following

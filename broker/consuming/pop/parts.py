@@ -103,8 +103,10 @@ class Part:
 
     def earlier(self) -> dict[int, Lease]:
         """Return the leases of the messages that have been delivered before, until the part is leased."""
-        leases = {offset: self.cursor.lease(offset) for offset in (self.offsets if self.returned else ())}
-        return {offset: lease for offset, lease in leases.items() if lease is not None}
+        if not self.returned:
+            return {}
+        lease_of = self.cursor.lookup()
+        return {offset: lease for offset in self.offsets if (lease := lease_of(offset)) is not None}
 
     def lease(self, change: Change, lease: Lease) -> None:
         """Lease the messages, and finish those that turned out to be deleted, expired or unwanted."""

@@ -386,8 +386,8 @@ class Cursor:
         Unread messages may follow, as in `take`.
         """
         unread, again, failures = self.next, dict[int, Lease](), self.failures(offsets)
-        for offset in offsets:
-            if (known := self.lease(offset)) is not None:
+        for offset, known in zip(offsets, map(self.lookup(), offsets), strict=True):
+            if known is not None:
                 again[offset] = replace(
                     lease,
                     failures=failures.get(offset, 0),
