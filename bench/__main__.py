@@ -15,7 +15,7 @@ import trio
 
 from bench import compare as comparing
 from bench import quiet, scale, tenants
-from bench.goals import BROKERS, GOALS, Goal, estimate, publish, report
+from bench.goals import BROKERS, GOALS, HEADLINE, Goal, estimate, publish, report, table
 from bench.growth import measure as growing
 from bench.growth.churn import churn
 from bench.growth.kinds import KINDS
@@ -110,7 +110,8 @@ def main(
     method = f"{facts} {rounds} rounds of {seconds:g} s.\n\n"
     click.echo(method + report(goals, results))
     if everything and len(goals) == len(GOALS):
-        publish(_PAGE, method + report(goals, results, with_goals=False))
+        publish(_PAGE, table(HEADLINE, results, with_goals=False), "headline")
+        publish(_PAGE, method + report([goal for goal in goals if goal not in HEADLINE], results, with_goals=False))
         publish(_PAGE, estimate(results), "estimate")
         click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")

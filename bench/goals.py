@@ -16,7 +16,7 @@ from bench.peers import floor, grpc, kafka, nats, rabbitmq, redis, rocketmq, tri
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
-__all__ = ["BROKERS", "GOALS", "Goal", "Results", "estimate", "publish", "report", "table"]
+__all__ = ["BROKERS", "GOALS", "HEADLINE", "Goal", "Results", "estimate", "publish", "report", "table"]
 
 BROKERS: Mapping[str, Open] = {
     "trimq": trimq.opener(),
@@ -141,6 +141,22 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "trimq", 0.3, 0.5, subject="trimq, gRPC"),
     Goal(_W256, "RocketMQ, gRPC", 1.5, 2, subject="trimq, gRPC"),
 )
+HEADLINE: Sequence[Goal] = tuple(
+    next(goal for goal in GOALS if (goal.load, goal.peer) == row)
+    for row in (
+        ("empty tasks", "Dramatiq"),
+        (_CELERY, "RabbitMQ"),
+        (_POP, "NATS, synced"),
+        (_SEND, "NATS, synced"),
+        (_ONE, "NATS, synced"),
+        (_DELIVERY, "NATS, synced"),
+        (_W256, "RabbitMQ"),
+        (_LIBRARY, "Kafka, synced"),
+        ("Java, 64 threads", "RocketMQ, synced"),
+        ("Java, 64 threads, transactions", "RocketMQ, synced"),
+    )
+)
+"""The rows with which the page starts."""
 CORES, BUSY_SHARE = 8, 0.5
 """The estimate's cores in each machine, which is also the number of replica groups, and how busy they may be."""
 _ESTIMATED = {
