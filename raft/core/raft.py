@@ -809,7 +809,7 @@ class RaftCore:
             if self.behind and not (granted or sticky) and not self._is_up_to_date(request.last):
                 self._deadline_ms = self._clock_ms  # campaign now despite the apply backlog: the sender's log is older
             was_sticky = self._votes.get(request.sender) is False and request.sender not in self.outvoted_by
-            if was_sticky and self.role == Role.PRE_CANDIDATE and not granted:  # now it has lost the leader too
+            if was_sticky and self.role == Role.PRE_CANDIDATE and not (granted or sticky):  # it has lost the leader too
                 del self._votes[request.sender]
                 self._request_votes()
             return

@@ -153,19 +153,38 @@ async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, 
         assert "broker-a" in gaps
 
 
-@pytest.mark.trio
-async def test_a_redrive_does_not_skip_a_replica_group_that_has_just_failed(monkeypatch, autojump_clock):
-    async def refuse(message):
+async def reject_all(mq):
+    async def reject(message):
         raise trimq.DeadLetter("no")
 
+    async with mq.pop("T", group="billing", start=trimq.Start.FIRST) as consumer:
+        with trio.move_on_after(2):
+            await consumer.run(reject)
+
+
+@pytest.mark.trio
+async def test_a_redrive_does_not_skip_a_replica_group_that_has_just_failed(monkeypatch, autojump_clock):
     async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
-        async with mq.pop("T", group="billing", start=trimq.Start.FIRST) as consumer:
-            with trio.move_on_after(2):
-                await consumer.run(refuse)
+        await reject_all(mq)
         async with mq.admin.dead_letters("billing") as letters:
             await site.lose_group()
             with pytest.raises(NoRoute, match="broker-a is down"):
                 _ = [done async for done in letters.redrive()]
+
+
+@pytest.mark.trio
+async def test_a_redrive_waits_for_a_replica_group_that_restarts(monkeypatch, autojump_clock):
+    async def start_soon():
+        await trio.sleep(1)
+        for node in site.a.nodes:
+            await node.start()
+
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        await reject_all(mq)
+        async with mq.admin.dead_letters("billing") as letters, trio.open_nursery() as nursery:
+            await site.lose_group()
+            nursery.start_soon(start_soon)
+            assert [done.ok async for done in letters.redrive()] == [True] * 4
 
 
 @in_cluster(Setup(nodes=3), groups=1)

@@ -11,7 +11,6 @@ import uuid
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -340,8 +339,7 @@ def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None
 
 
 def test_a_worker_retries_a_task_whose_binding_only_the_sender_knows(url: str, monkeypatch) -> None:
-    pool = SimpleNamespace(is_green=False, num_processes=1)
-    monkeypatch.setattr("trimq.celery.worker._controller", SimpleNamespace(pool=pool))
+    monkeypatch.setattr("trimq.celery.worker._controller", object())
     send(url, "task", exchange="jobs", routing_key="png", declare=[Queue("images", Exchange("jobs", "topic"), "*")])
     with make_app(url) as app, reading(url, "images") as reader:
 

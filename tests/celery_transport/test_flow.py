@@ -22,14 +22,15 @@ class Channel:
         self.session, self.reading, self.waits = session, Reading(session, 30), {}
         self.reading.window.resize(prefetch)
 
-    async def consume(self, name):
+    async def consume(self, name, *, is_busy=False):
         queue, waits = TaskQueue(self.reading, name), self.waits.setdefault(name, [])
 
         def take():
             while queue.ready:
                 lease = queue.ready.popleft()
                 waits.append(trio.current_time() - lease.envelope["headers"]["sent"])
-                lease.finish(DONE)
+                if not is_busy:
+                    lease.finish(DONE)
 
         await queue.start(take)
         await self.flow(name, 1)
@@ -77,6 +78,22 @@ def test_a_waiting_pop_leaves_a_slot_for_another_queue(prefetch):
             await trio.sleep(1)
             assert [len(waits) for waits in channel.waits.values()] == [5, 5, 5]
             assert max(channel.waits["b"][0], channel.waits["c"][0]) < 0.05
+
+    run_simulation(scenario, seed=0)
+
+
+@pytest.mark.parametrize("inherits_a_controller", [False, True])
+def test_busy_consumers_share_a_brisk_flow(inherits_a_controller, monkeypatch):
+    """A task may consume a queue itself, in a process that was forked before its worker had a pool."""
+    monkeypatch.setattr("trimq.celery.worker._controller", object() if inherits_a_controller else None)
+
+    async def scenario(sim):
+        async with open_channel(sim, 32) as one, open_channel(sim, 32) as other:
+            for channel in one, other:
+                await channel.consume("a", is_busy=True)
+            await one.flow("a", 25)
+            await trio.sleep(1)
+            assert min(len(channel.waits["a"]) for channel in (one, other)) >= 3
 
     run_simulation(scenario, seed=0)
 

@@ -673,10 +673,12 @@ class DeadLetters:
         return topic
 
     async def _queues(self) -> Sequence[Queue]:
+        """Raises `NoRoute` if a replica group is down, since the route then leaves it out."""
+        await self._session.require_all(topic=self._topic)  # waits for one that is restarting
         queues: Sequence[Queue] = ()
         with suppress(NoRoute):  # the group has never had a dead letter
             queues = await self._reader.queues(self._topic)
-        await self._session.require_all(topic=self._topic)  # the route leaves out a replica group that is down
+        await self._instance.namesrv.require_all(self._topic)
         return queues
 
     async def _create_redrive_group(self, replica_group: str) -> None:

@@ -1,7 +1,7 @@
 """Consumes task queues within a channel's prefetch limit.
 
 For each replica group of a queue, the polling loop waits for the broker's notification and then pops as many messages
-as the limit allows. While tasks arrive briskly and the worker could start another, a pop waits in its place for a
+as the limit allows. While tasks arrive briskly and the worker keeps up, a pop waits in its place for a
 moment, and so gets its lease in the entry that stores the task.
 
 Only messages that are valid, due and addressed to this queue reach the application.
@@ -18,6 +18,7 @@ from math import inf
 
 import anyio
 
+from trimq.celery import worker
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, eta_of, legacy_queue, task_id, unpack_task
 from trimq.celery.leases import PASS_S, PASSED, Lease, Leases, rejected
 from trimq.celery.legacy import adopt_legacy_tasks
@@ -334,7 +335,7 @@ class _Source:
         queue, leases, topic = self._queue, self._leases, self._topic
         had_backlog, self._has_backlog = self._has_backlog, False
         was_brisk, self._is_brisk, began = self._is_brisk, False, anyio.current_time()
-        waits = was_brisk and not had_backlog and self._window.has_spare and leases.has_room(alone=False)
+        waits = was_brisk and not had_backlog and self._window.has_spare and worker.keeps_up(self._window.used)
         if not (had_backlog or waits) and not await leases.api.has_messages_at(
             address, self._group, topic, hold_s=HOLD_S
         ):
@@ -355,7 +356,8 @@ class _Source:
         elif not (had_backlog or waits):  # all idle workers are notified, so those that lose the race back off
             await anyio.sleep(self._after_miss.next_s())
         self._has_backlog = len(found) >= (2 if waits else min(count, 2))
-        self._is_brisk = was_brisk if had_backlog else bool(found) and anyio.current_time() - began < BRISK_S
+        is_quick = bool(found) and anyio.current_time() - began < BRISK_S
+        self._is_brisk = was_brisk if had_backlog else is_quick
 
     def _deliver(self, lease: Lease) -> None:
         if self._queue._scope.cancel_called:

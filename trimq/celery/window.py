@@ -76,7 +76,8 @@ class Window:
                 while self.used >= self._limit or self._paused_for:
                     self._freed = anyio.Event()
                     await self._freed.wait()
-                count = min(ceil((self._limit - self.used) / (self._contenders + only_half)), POP_MAX)
+                shares = self._contenders + 1 if only_half else self._contenders
+                count = min(ceil((self._limit - self.used) / shares), POP_MAX)
                 self.used += count
             yield count
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from base64 import b64decode
 from collections.abc import Callable
@@ -17,12 +18,13 @@ from kombu.serialization import prepare_accept_content
 from trimq.celery.envelope import Envelope, parse_eta
 from trimq.logs import library_log
 
-__all__ = ["eta_in_body", "has_room", "install", "is_running", "mark_revoked", "warn_unavailable"]
+__all__ = ["eta_in_body", "has_room", "install", "is_running", "keeps_up", "mark_revoked", "warn_unavailable"]
 
 log = library_log(__name__)
 
 _controller: Any = None
 """Celery's `WorkController`, in a worker that uses trimq."""
+_controller_pid = 0
 
 
 def install() -> None:
@@ -36,11 +38,25 @@ def is_running() -> bool:
 
 def has_room(unsettled: int, *, alone: bool) -> bool:
     """Return whether a further task would start at once or, with `alone`, be the only one. True outside a worker."""
-    if _controller is None:
-        return True
+    return not _owns_pool() or _unfinished(unsettled) < (1 if alone else _capacity())
+
+
+def keeps_up(unsettled: int) -> bool:
+    """Return whether at most one task is unfinished, and a further one would start at once."""
+    return _unfinished(unsettled) <= 1 and has_room(unsettled, alone=False)
+
+
+def _owns_pool() -> bool:
+    """A process of the pool inherits the controller, but what it consumes itself does not run in the pool."""
+    return _controller is not None and _controller_pid == os.getpid()
+
+
+def _unfinished(unsettled: int) -> int:
+    if not _owns_pool():
+        return unsettled
     from celery.worker import state
 
-    return max(unsettled, len(state.reserved_requests)) < (1 if alone else _capacity())
+    return max(unsettled, len(state.reserved_requests))
 
 
 def _capacity() -> int:
@@ -92,8 +108,8 @@ def _adapt(sender: Any, **_: Any) -> None:
     with sender.app.connection_for_read() as connection:
         if connection.transport.driver_type != "trimq":
             return
-    global _controller
-    _controller = sender
+    global _controller, _controller_pid
+    _controller, _controller_pid = sender, os.getpid()
     _watch_requests()
     _keep_undecodable()
     _finish_uncancellable()

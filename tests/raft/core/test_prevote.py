@@ -297,6 +297,18 @@ def test_a_pre_vote_refused_by_stickiness_is_retried_soon_despite_a_dead_voter()
     assert cluster["c"].now_ms - start <= 180
 
 
+def test_two_sticky_pre_candidates_do_not_keep_asking_each_other() -> None:
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    cluster["a"].crash()
+    before = len(cluster.trace)
+    for node in "bc":
+        cluster[node].core.campaign_by_order(cluster[node].now_ms, force=False)
+        cluster[node].turn()
+        cluster.settle()
+    assert len(cluster.trace) - before < 10
+
+
 def test_a_wrong_link_down_hint_is_harmless() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
