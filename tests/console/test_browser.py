@@ -197,8 +197,11 @@ def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
     assert user.text("td.body pre").startswith('{\n  "order": ')
 
 
-def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
-    """Exercise the actions that both trimq's and Apache's brokers support. `reason` is shown for the dead letters."""
+def work_with_topics_and_groups(user: Visitor, *, reason: str, skipped: str) -> None:
+    """Exercise the actions that both trimq's and Apache's brokers support.
+
+    `reason` is shown for the dead letters, and `skipped` for a skipped message, of which Apache's keep no record.
+    """
     user.go("topics")
     user.press("Create topic")
     user.confirm(name="parcels", queues="3")
@@ -232,7 +235,7 @@ def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
     user.confirm(typed="archive")
     user.go("messages?topic=orders&key=order-15")
     user.press(user.text("td.when a"))
-    user.sees("archive\twill not be delivered")
+    user.sees(f"archive\t{skipped}")
     user.press("Redeliver")
     user.confirm(group="billing")
     user.sees("CR_SUCCESS")
@@ -286,7 +289,7 @@ def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
 
 def test_each_action(at_shop, tmp_path):
     user = at_shop
-    work_with_topics_and_groups(user, reason="no such customer")
+    work_with_topics_and_groups(user, reason="no such customer", skipped="will not be delivered")
     assert [json.loads(line)["tag"] for line in saved(tmp_path / "billing.jsonl").splitlines()] == ["torn"] * 3
     user.press("Export definitions")
     (tmp_path / "other.json").write_text(
@@ -516,4 +519,4 @@ def test_unsupported_features_on_apache_rocketmq_give_a_reason(tmp_path):
             user.sees(words)
             user.inspect(f"apache-{page}")
         # The reason is trimq's own field of CONSUMER_SEND_MSG_BACK, which Apache's brokers ignore.
-        work_with_topics_and_groups(user, reason="no reason recorded")
+        work_with_topics_and_groups(user, reason="no reason recorded", skipped="consumed")
