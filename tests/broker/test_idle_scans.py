@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.position import cursor, lease_timers
+from broker.consuming.position import cursors, lease_timers
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.server import statistics
 from broker.server.statistics import SAMPLE_S, Statistics
