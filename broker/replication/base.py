@@ -409,6 +409,9 @@ class SourceOwner(Protocol):
 class Gate(Protocol):
     """The part of the replicator that is called for every read of requests from a connection."""
 
+    draining: bool
+    """Whether this replica is stopping, and will soon close its connections."""
+
     @property
     def admitting(self) -> bool: ...
 

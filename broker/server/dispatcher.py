@@ -116,6 +116,7 @@ TASKS_MAX = 16_384
 TASK_BYTES_MAX = 64 << 20
 READY_S = 1.5
 """Time that a request waits for this replica, which is already elected, to become a ready leader."""
+_POPS = frozenset({RequestCode.POP_MESSAGE, RequestCode.POP_LITE_MESSAGE})
 
 
 def _not_supported(code: int) -> str:
@@ -465,13 +466,16 @@ class Dispatcher(Component):
             raise NotLeading(replicator.leader)
 
     def _forward_to_leader(self, frame: bytes, reply: ReplyTo, *, forwarded: bool) -> None:
-        """Forward a leader-only request to the leader, unless it was already forwarded."""
+        """Forward a leader-only request to the leader, unless it was already forwarded.
+
+        A replica that is stopping forwards no pop. Its response could come too late, and strand the leased messages.
+        """
         request = Request(decode(frame), reply, len(frame))
         if request.command.is_response:
             self._responded(reply, request.command)
             return
         self._leaderless.note(request.command)
-        if forwarded:
+        if forwarded or (self._gate.draining and request.command.code in _POPS):
             self._send(request, self._refused(request, self.not_available(NotLeading(self._replicator.leader))))
             return
         marked = self._before_forwarding(request.command, reply)
