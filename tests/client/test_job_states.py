@@ -100,7 +100,7 @@ def test_each_state_survives_a_failover(ordered):
                 assert __file__ in failing.error.traceback.splitlines()[1], "it starts in the task"
                 assert (str(dead.error), dead.attempt, dead.error.worker) == ("declined", 1, running.worker)
                 await cluster.sim.leader("broker-a").kill()
-                await trio.sleep(45)
+                await trio.sleep(75)  # a preferred leader may take over after 30 s, and then waits for an extension
                 for node in cluster.sim.nodes:
                     if not cluster.sim.replica(node, "broker-a"):
                         await node.start()
