@@ -176,6 +176,19 @@ EXAMPLES = {
         Wait(),
         Send(count=20, apart_s=0.01),
     ),
+    "first send of a task meets a frozen leader": Program(
+        Layout(replication="raft", level=7),
+        (TASK,),
+        (
+            Send(service=1, takes_s=0.2, keys=1, sender="new", idempotent=True, delay_s=5, apart_s=4),
+            Send(count=3),
+            Wait(),
+            LoseLeader(how="freeze", seconds=6),
+            Wait(0.05),
+            Send(count=20, sender="patient", idempotent=True),
+        ),
+        seed=74138,
+    ),
     "idempotent sends stay with the former queues": program(
         ONE,
         POP_BY_KEY,

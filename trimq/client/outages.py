@@ -10,6 +10,7 @@ import anyio
 from trimq.client.connection import Instance
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import TrimqError
+from trimq.wire.reasons import Reason
 
 __all__ = ["through_outage"]
 
@@ -24,6 +25,7 @@ async def through_outage(instance: Instance, call: Callable[[], Awaitable[T]], s
             return await call()
         except TrimqError as error:
             cause = getattr(error, "cause", error)  # of a change that several replica groups were to apply
-            if not cause.retriable or anyio.current_time() + (pause_s := backoff.next_s()) >= deadline:
+            is_passing = cause.retriable or cause.reason == Reason.OUTCOME_UNKNOWN
+            if not is_passing or anyio.current_time() + (pause_s := backoff.next_s()) >= deadline:
                 raise
         await anyio.sleep(pause_s)
