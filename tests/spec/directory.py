@@ -3,8 +3,7 @@
 Run a campaign with `python -m tests.spec.directory`. After healing, all copies of the directory must be equal, and say
 what each replica group has. Routes must agree with them, and every acknowledged message must be there. A confirmed
 change must be in effect, unless every replica group that ran at the time has since been restored, or was unreachable
-when the home was replaced. Of two creations that cannot know of each other, the one without the home holds only where
-it was made.
+when the home was replaced.
 """
 
 from __future__ import annotations
@@ -26,10 +25,6 @@ from trimq.wire.body.catalog import TOPIC
 TOPICS = "orders", "refunds", "prices", "audit"
 
 
-def has_recorded(machine: Machine, topic: str) -> bool:
-    return machine.state.rows.get(RECORDS, (TOPIC, topic)) is not None
-
-
 class History:
     def __init__(self, seed: int, steps: int, reached: Counter[str]) -> None:
         self.rng, self.steps, self.reached = random.Random(seed), steps, reached
@@ -38,8 +33,6 @@ class History:
         self.copies: dict[Machine, dict[str, bytes]] = {}
         self.queues: dict[str, tuple[int, set[Machine], set[Machine]]] = {}
         """Topic → the queues of its last confirmed change, where they must be, and who is known to have heard of it."""
-        self.recorded: dict[Machine, set[str]] = {}
-        """The topics that each had recorded as the home, when it was last seen running."""
         self.sent: dict[tuple[str, str], set[bytes]] = {}
         """(Topic, replica group) → the acknowledged bodies."""
 
@@ -95,7 +88,6 @@ class History:
             self.cluster.cut_off(machine)
         else:
             self.note("down", machine.group)
-            self.recorded_by(machine)
             await machine.kill()
             self.copies.setdefault(machine, machine.copy())
 
@@ -131,28 +123,13 @@ class History:
     async def change(self, topic: str, call, holders: set[Machine] | None = None) -> None:
         count = 8 + len(self.log)
         self.queues.pop(topic, None)
-        is_rival = self.is_only_at_an_absent_home(topic)
         self.note("change", f"{topic} to {count}")
         await call(count)
         self.note("confirmed")
         headers = {each: each.state.rows.single(HEADER) for each in self.machines if each.up}
         witnesses = {each for each in self.reachable() if own_share(each.state.tables, topic)}
-        if is_rival:
-            holders = set(witnesses)
         if len({header.home for header in headers.values()}) == 1 and not self.has_unheard_home:
             self.queues[topic] = count, set(self.machines) if holders is None else holders, witnesses
-
-    def is_only_at_an_absent_home(self, topic: str) -> bool:
-        """Return whether a home that is cut off or down has recorded a topic of which the others have not heard."""
-        if any(has_recorded(each, topic) for each in self.reachable()):
-            return False
-        return any(topic in self.recorded_by(each) for each in set(self.machines) - self.reachable())
-
-    def recorded_by(self, machine: Machine) -> set[str]:
-        if machine.up:
-            is_home = machine.state.rows.single(HEADER).home == machine.group
-            self.recorded[machine] = {topic for topic in TOPICS if is_home and has_recorded(machine, topic)}
-        return self.recorded[machine]
 
     @property
     def has_unheard_home(self) -> bool:
