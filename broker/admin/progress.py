@@ -15,7 +15,7 @@ from broker.auth.rights import CONSUME_STATS, INSPECT, see_group, see_progress
 from broker.config import BrokerConfig
 from broker.consuming.backlog.filter_counts import ScanBudget
 from broker.consuming.backlog.lag import Backlog, QueueBacklog
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.push.offsets import OffsetCommits
 from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.hooks import Component

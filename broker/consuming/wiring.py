@@ -28,7 +28,7 @@ from broker.consuming.pop.requests import PopProcessor
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.server import PopServer
 from broker.consuming.position.copies import PositionImports
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.position.epochs import Epochs
 from broker.consuming.position.lost_tail import LostTail
 from broker.consuming.position.redrive import RedriveMarks

@@ -33,7 +33,7 @@ from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.consuming.backlog.lag import Backlog
 from broker.consuming.members.groups import Leases
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.handover import MovedInFlight

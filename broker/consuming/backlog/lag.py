@@ -36,7 +36,7 @@ from trimq.message.imports import redrive_group
 
 if TYPE_CHECKING:
     from broker.consuming.backlog.delayed import DelayedMessages
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.consuming.subscriptions.starts import Starts
     from broker.metadata.groups import GroupInfo

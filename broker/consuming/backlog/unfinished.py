@@ -17,7 +17,7 @@ import trio
 
 from broker.consuming.backlog.filter_counts import ScanBudget
 from broker.consuming.backlog.lag import Backlog, QueueBacklog
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.metadata.groups import GroupInfo
 from broker.metadata.holds import HOLDS

@@ -21,7 +21,7 @@ from trimq.wire.body.jobs import UNFINISHED, JobRow, JobState
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.log.admission import Admission
     from broker.topics.resolver import Queues
 

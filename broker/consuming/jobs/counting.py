@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from broker.consuming.backlog.lag import Backlog
     from broker.consuming.jobs.finding import Finder
     from broker.consuming.members.groups import GroupMembers
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.metadata.state import GroupState
     from broker.server.statistics import Statistics

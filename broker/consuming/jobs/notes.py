@@ -22,7 +22,7 @@ from trimq.wire.body.jobs import FailureRow
 
 if TYPE_CHECKING:
     from broker.consuming.position.change import Change
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.log.admission import Admission
     from broker.log.requests import Response
     from broker.store.message_store import MessageStore

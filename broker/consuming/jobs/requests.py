@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from broker.consuming.jobs.notes import Notes
     from broker.consuming.jobs.workers import Workers
     from broker.consuming.members.groups import GroupMembers
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.consuming.subscriptions.registry import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.peers import Peers

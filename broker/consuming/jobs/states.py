@@ -28,8 +28,7 @@ from trimq.wire.codes import ResponseCode
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.consuming.jobs.workers import Workers
-    from broker.consuming.position.cursor import Cursor
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursor, Cursors
     from broker.metadata.tables import Tables
     from broker.store.queue_index import QueueIndex
     from broker.topics.queue import Queue

@@ -9,8 +9,7 @@ from broker.hooks import Component, on_term_end
 from broker.server.request import client_of
 
 if TYPE_CHECKING:
-    from broker.consuming.position.cursor import Cursor
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursor, Cursors
     from trimq.remoting.server import ReplyTo
 
 __all__ = ["Workers", "worker_of"]

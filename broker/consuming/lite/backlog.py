@@ -25,8 +25,7 @@ import trio
 
 from broker.consuming.lite.unreadable import Unreadable, name_hash
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursor import LeaseOf
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors, LeaseOf
 from broker.log.requests import Refused
 from broker.metadata import lite
 from broker.metadata.leases import Lease

@@ -32,7 +32,7 @@ from broker.consuming.lite.proposals import RecentProposals
 from broker.consuming.lite.selector import LiteSelector
 from broker.consuming.pop.subscription import PopWait, Subscription
 from broker.consuming.pop.waits import PopWaking
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.index import Index
 from broker.log.admission import Admission
 from broker.log.charging import current_payer

@@ -24,7 +24,7 @@ from broker.consuming.lite.reach import reach_fields
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.subscriptions.registry import SubscriptionRegistry, Usage, check_binding
 from broker.filter.selection import ALL
 from broker.hooks import Component, leader_task, on_queues_changed

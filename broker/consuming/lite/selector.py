@@ -15,7 +15,7 @@ from broker.consuming.lite.backlog import LiteBacklog, Subqueue
 from broker.consuming.lite.members import LiteMembers
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.filter.selection import ALL
 from broker.log.requests import Refused
 from broker.store.errors import StoreError

@@ -17,8 +17,7 @@ from broker.consuming.jobs.workers import Workers, worker_of
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
 from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.hooks import Component
 from broker.log.admission import Pace
 from broker.log.requests import Response

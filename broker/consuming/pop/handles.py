@@ -10,8 +10,7 @@ from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
-    from broker.consuming.position.cursor import Cursor
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursor, Cursors
     from broker.log.admission import Admission
     from broker.topics.resolver import Queues
     from trimq.message.pop import Handle

@@ -15,8 +15,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.hooks import Component, on_term_end
 from broker.log.requests import Refused
 from broker.metadata.pop import Place

@@ -8,7 +8,7 @@ from broker.consuming.pop.checks import COUNT_MAX, check_permissions, check_wait
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import PopWaits
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.filter.selection import ALL
 from broker.hooks import Component
 from broker.log.admission import Admission

@@ -12,7 +12,7 @@ from broker.consuming.pop.responses import TYPES
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.subscriptions.filter_checks import check_type, parse_failed
 from broker.consuming.subscriptions.registry import SubscriptionRegistry, Usage
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection

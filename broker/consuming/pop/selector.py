@@ -30,8 +30,7 @@ from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, Key
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.consuming.subscriptions.starts import Starts, StartUnknown
 from broker.filter.selection import ALL, Selection

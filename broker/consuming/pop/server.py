@@ -23,7 +23,7 @@ from broker.consuming.pop.responses import TYPES, PopResponses
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import SLICE, PopWaits, PopWaking
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.hooks import Component, background_task, on_accounts_changed
 from broker.log.admission import Admission, Pace
 from broker.log.requests import Response, leader_ext

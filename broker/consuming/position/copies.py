@@ -14,7 +14,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import UpdateOffsetHeader
 
 if TYPE_CHECKING:
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.log.admission import Admission
     from broker.server.request import Request
     from broker.topics.resolver import Queues

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.position.epochs import is_known
 from broker.consuming.position.hold_rules import reached_by
 from broker.consuming.subscriptions.registry import SubscriptionRegistry

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from broker.config import BrokerConfig
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.subscriptions.registry import SubscriptionRegistry, Usage
 from broker.log.admission import Admission
 from broker.metadata.clients import TRIMQ_LANGUAGE, ClientTable, Consumer

@@ -36,7 +36,7 @@ from trimq.wire.command import FLAG_ONEWAY, Command, encode
 
 if TYPE_CHECKING:
     from broker.consuming.members.groups import GroupMembers
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.consuming.position.epochs import Epochs
     from broker.consuming.push.leaderless import Leaderless
     from broker.consuming.push.offsets import OffsetCommits

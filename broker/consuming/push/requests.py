@@ -11,7 +11,7 @@ from __future__ import annotations
 from broker.auth.rights import LOCK, SEE_TOPIC, USE, see_progress
 from broker.config import BrokerConfig
 from broker.consuming.members.groups import GroupMembers, Leases
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.push.leaderless import Leaderless
 from broker.consuming.push.pending_offsets import PendingCollector
 from broker.consuming.push.takeovers import Takeovers

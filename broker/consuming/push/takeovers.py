@@ -24,7 +24,7 @@ from trimq.wire.command import Command
 from trimq.wire.headers.pull import PullFlag, PullHeader
 
 if TYPE_CHECKING:
-    from broker.consuming.position.cursors import Cursors
+    from broker.consuming.position.cursor import Cursors
     from broker.consuming.push.offsets import OffsetCommits
     from broker.consuming.subscriptions.starts import Starts
     from broker.log.admission import Admission

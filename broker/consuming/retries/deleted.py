@@ -13,8 +13,7 @@ import trio
 
 from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import LOGIN
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.consuming.retries.expiry import uses_attempt
 from broker.hooks import Component
 from broker.metadata.state import GroupState

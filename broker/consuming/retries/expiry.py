@@ -19,8 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.consuming.position.lease_timers import LeaseTimer, LeaseTimers
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log

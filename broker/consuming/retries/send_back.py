@@ -19,8 +19,7 @@ from broker.config import BrokerConfig
 from broker.consuming.jobs.workers import worker_of
 from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursor import Cursor
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursor, Cursors
 from broker.consuming.position.epochs import Epochs
 from broker.deferred.delay_routing import DelayRouter
 from broker.deferred.quarantine import log_quarantined

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.consuming.position.change import Change
-from broker.consuming.position.cursors import Cursors
+from broker.consuming.position.cursor import Cursors
 from broker.consuming.subscriptions.registry import Usage
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, leader_task

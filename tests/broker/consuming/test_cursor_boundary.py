@@ -22,6 +22,5 @@ def test_only_the_cursor_builds_lease_ops_or_reads_leases():
     users = {str(path.relative_to(ROOT)) for path in ROOT.rglob("*.py") if any(uses(path))}
     assert {name for name in users if not name.startswith("metadata/")} == {
         "consuming/position/cursor.py",
-        "consuming/position/cursors.py",
         "consuming/position/change.py",
     }
