@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.position import cursors, lease_timers
+from broker.consuming.position import cursor, lease_timers
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.server import statistics
 from broker.server.statistics import SAMPLE_S, Statistics
@@ -82,7 +82,7 @@ async def test_the_first_messages_of_an_old_topic_and_the_first_commit_in_a_queu
 
 async def test_lease_timers_are_rebuilt_in_slices(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     count, timers = 3 * 512, lease_timers.LeaseTimers()
-    monkeypatch.setattr(cursors, "LeaseTimers", lambda: timers)
+    monkeypatch.setattr(cursor, "LeaseTimers", lambda: timers)
     async with open_local() as (replica, _user, _world):
         leases = [(Lease(LeaseState.STARTED, START_MS + n, START_MS + 10**6), [n]) for n in range(count)]
         replica.state.pop._keep(1, 1 << 16, LeaseTable.of(count, leases))
