@@ -673,7 +673,7 @@ class DeadLetters:
         return topic
 
     async def _queues(self) -> Sequence[Queue]:
-        """Raises `NoRoute` if a replica group is down, since the route then leaves it out."""
+        """Return the dead-letter queues. Raises `NoRoute` if a replica group is down, and so not in the route."""
         await self._session.require_all(topic=self._topic)  # waits for one that is restarting
         queues: Sequence[Queue] = ()
         with suppress(NoRoute):  # the group has never had a dead letter

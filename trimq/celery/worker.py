@@ -47,7 +47,7 @@ def keeps_up(unsettled: int) -> bool:
 
 
 def _owns_pool() -> bool:
-    """A process of the pool inherits the controller, but what it consumes itself does not run in the pool."""
+    """Return whether this is the worker's main process. The pool's processes only inherit the controller."""
     return _controller is not None and _controller_pid == os.getpid()
 
 
