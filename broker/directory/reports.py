@@ -19,11 +19,12 @@ from broker.config import BrokerConfig
 from broker.consuming.subscriptions.registry import SubscriptionRegistry
 from broker.directory.copy import Copy, own_share
 from broker.directory.messages import PAGE_BYTES, PAGE_ITEMS, Report
+from broker.directory.rules import after_report
 from broker.log.admission import Admission
 from broker.log.charging import payer_of_group, payer_of_topic
 from broker.log.metadata_ops import TEMPLATE_TOPIC
 from broker.metadata.catalog_versions import VERSIONS
-from broker.metadata.directory import BINDING, Bound, Member, Name, Part, Subscribed, Versioned, first_shares
+from broker.metadata.directory import BINDING, Bound, Member, Name, Part, Subscribed, Versioned
 from broker.metadata.lite import bound_topic
 from broker.slices import Sliced
 from trimq.message.names import is_users_topic
@@ -129,10 +130,10 @@ class Reports:
     def _is_to_spread(self, name: Name) -> bool:
         """Return whether other replica groups are yet to get a new topic. Its record may be a deleted namesake's."""
         spreading, header = self._tables.topics.spreading, self._copy.header
-        if name[0] != TOPIC or name[1] not in spreading or not header or not (own := own_share(self._tables, name[1])):
+        if name[0] != TOPIC or name[1] not in spreading or not header or not (report := self._report(name)).origin:
             return False
-        wanted, recorded = first_shares(own, spreading[name[1]], header.members), self._copy.get(name).parts
-        if wanted.keys() - {self._group} and recorded.keys() <= {self._group}:
+        record = self._copy.get(name).with_part(self._group, report.part)
+        if after_report(record, self._group, report, header.members, 0).shares != record.shares:
             return True
         del spreading[name[1]]
         return False

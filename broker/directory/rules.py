@@ -8,6 +8,7 @@ field, and an order that cannot be carried out is corrected by a report.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Final
 
 from msgspec import structs
@@ -25,7 +26,8 @@ from trimq.wire.codes import ResponseCode
 
 __all__ = ["after_change", "after_orders", "after_report", "deleting_attributes", "require_one_kind"]
 
-FIELDS: Final = ("read_queues", "write_queues", "perm", "filter_type", "sys_flag", "order")
+QUEUES: Final = ("read_queues", "write_queues")
+FIELDS: Final = (*QUEUES, "perm", "filter_type", "sys_flag", "order")
 _ATTRIBUTE: Final = "+"
 """Starts the name of an attribute among the ordered fields."""
 
@@ -33,13 +35,19 @@ _ATTRIBUTE: Final = "+"
 def after_report(record: Record, group: str, report: Report, members: Mapping[str, Member], stamp: int) -> Record:
     """Return a record with a replica group's part. A topic with an origin spreads as if the home had created it.
 
+    If the home has created it too, the home's settings hold, but the higher number of queues, as no order removes any.
     A report that precedes an order is void. The replica group reports again when it has carried that out.
     """
     if record.last_order(group) > report.seen:
         return record
-    if report.origin and isinstance(report.part, Share) and record.parts.keys() <= {group}:
+    if report.origin and isinstance(report.part, Share):
         others = {name: member for name, member in members.items() if name != group}
-        record = _created(first_shares(report.part, report.origin, others), report.payer, stamp)
+        if record.parts.keys() <= {group}:
+            record = _created(first_shares(report.part, report.origin, others), report.payer, stamp)
+        elif report.origin == Origin.TOOL:
+            change = TopicChange(topic=report.name[1], wanted=report.part, only=QUEUES, payer=record.payer)
+            with suppress(Refused):
+                record = after_change(record, change, others, stamp)
     return record.with_part(group, report.part)
 
 

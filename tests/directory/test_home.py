@@ -186,6 +186,26 @@ def test_a_topic_that_is_created_again_before_the_home_has_heard_of_its_deletion
     run(scenario)
 
 
+@pytest.mark.parametrize(("first", "second"), [(2, 3), (3, 2)])
+def test_a_topic_that_is_created_with_and_without_the_home_gets_the_higher_number_of_queues(first, second):
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            for group in B, C:
+                await Outage(group).begin(cluster)
+            await mq.admin.create_topic("orders", queues=first)
+            await Outage(A).begin(cluster)
+            await cluster.machines[C][0].start()
+            await trio.sleep(5)
+            await mq.admin.create_topic("orders", queues=second)
+            await cluster.machines[B][0].start()
+            await Outage(A).end(cluster)
+            brokers = (await mq.admin.topic_info("orders")).brokers
+            assert {group: each.write_queues for group, each in brokers.items()} == dict.fromkeys(GROUPS, 3)
+            assert await problems(mq) == []
+
+    run(scenario)
+
+
 def test_a_topic_of_other_replica_groups_is_created_and_changed_without_the_home():
     async def scenario(cluster):
         outage = Outage(A)
