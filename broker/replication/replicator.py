@@ -77,7 +77,7 @@ log = logging.getLogger(__name__)
 
 HARD_STATE_PATH = "hard-state"
 LINGER_S = 0.2
-"""Time that a stopping leader waits for its successor to serve the requests that arrived during the transfer."""
+"""Time that a stopping replica waits for the leader to serve the requests that it has forwarded."""
 LONE_START_S = 1.0
 """Time that startup waits for a single-replica group to be ready, so that its first clients find a leader."""
 
@@ -417,15 +417,18 @@ class RaftReplicator:
         await self._changes.make(self._group, change, self.leader)
 
     async def drain(self) -> None:
-        """Stop admitting, wait until all entries are settled, then transfer leadership if another replica can lead."""
+        """Stop admitting, wait until all entries are settled, and transfer leadership if another replica can lead.
+
+        Then wait for the forwarded requests: a pop's messages would otherwise stay hidden for their whole lease.
+        """
         self.proposals.draining = True
         while self._leading.admitting and (self._source.in_flight.unsettled or self._source.in_flight.has_work()):
             await self._moved.wait()
         if self._group is not None and self.leads and self._turns.plain and len(self.replicas.voters) > 1:
             await self._turns.hand_over.leave(self._group, self.leader)
-            with trio.move_on_after(LINGER_S):
-                while not self.leads and (self.forwarder.parked_bytes or self.forwarder.in_flight_bytes):
-                    await self._moved.wait()
+        with trio.move_on_after(LINGER_S):
+            while not self.leads and (self.forwarder.parked_bytes or self.forwarder.in_flight_bytes):
+                await self._moved.wait()
         await trio.lowlevel.checkpoint()
 
     # running

@@ -1,17 +1,25 @@
-"""A leader that stops gracefully strands no popped message."""
+"""A leader or former leader that stops gracefully strands no popped message."""
 
 import random
 
+import pytest
 import trio
 
-from trimq.sim import simulate
+from trimq.sim import SimSettings, simulate
+from trimq.sim.cluster import CLIENT_IP
 
 JOBS = 80
 
 
-@simulate(seeds=6)
-async def test_no_message_of_a_steady_flow_waits_for_its_lease(sim):
+@pytest.mark.parametrize("transfers_first", [False, True])
+@simulate(seeds=6, settings=SimSettings(broker={"admin_allow": (CLIENT_IP,)}))
+async def test_no_message_of_a_steady_flow_waits_for_its_lease(sim, transfers_first):
     handled, rng = [], random.Random(0)
+
+    async def stop(leader):
+        if transfers_first:
+            await sender.admin.transfer_leader("broker-a")
+        await leader.stop()
 
     async def handle(message):
         handled.append(message.id)
@@ -24,7 +32,7 @@ async def test_no_message_of_a_steady_flow_waits_for_its_lease(sim):
             for number in range(JOBS):
                 nursery.start_soon(sender.send, "jobs", "")
                 if number == 10:
-                    nursery.start_soon(sim.leader("broker-a").stop)
+                    nursery.start_soon(stop, sim.leader("broker-a"))
                 await trio.sleep(rng.expovariate(200))
             await trio.sleep(3)
             assert len(handled) == JOBS
