@@ -327,7 +327,9 @@ class OffsetAdmin(Component):
             return header.offset
         if header.timestamp < 0 or header.timestamp > self._admission.view.log_time:
             return queue.pending_end()  # a message can be leased before it is visible
-        return min(max(await queue.offset_at(header.timestamp), low), end)
+        if queue.pending_end() > end:
+            await self._admission.settle()
+        return min(max(await queue.offset_at(header.timestamp), low), queue.bounds()[1])
 
     @route(RequestCode.CLONE_GROUP_OFFSET, right=CLONE_OFFSETS)
     async def clone(self, request: Request) -> bytes:

@@ -182,6 +182,22 @@ async def test_a_skip_passes_what_is_leased_but_not_visible(autojump_clock, time
 
 
 @pytest.mark.trio
+async def test_a_reset_to_a_time_passes_what_is_leased_but_not_visible(autojump_clock):
+    async with staged() as stage:
+        await stage.hold()
+        stage.delay_a_sync(stage.leader)
+        await send(stage.consumer, 1)
+        await trio.sleep(0.02)
+        between = stage.leader.replica().admission.view.log_time + 10
+        stage.nursery.start_soon(partial(send, stage.consumer, 1, first=1))
+        await trio.sleep(0.01)
+        reset = {"group": "g", "topic": "T", "timestamp": str(between), "isForce": "true"}
+        assert (await stage.user.request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset)).code == 0
+        await trio.sleep(1)
+        assert [each.body for each in await stage.consumer.pop()] == [b"1"]
+
+
+@pytest.mark.trio
 async def test_a_filter_applies(autojump_clock):
     async with staged() as stage:
         await stage.hold(exp="wanted", exp_type="TAG")
