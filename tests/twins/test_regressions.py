@@ -189,6 +189,14 @@ EXAMPLES = {
         ),
         seed=74138,
     ),
+    "a deletion fails while a name server restarts and a send creates the topic again": program(
+        ONE,
+        PUSH,
+        Send(count=20, sender="patient", apart_s=0.4),
+        Wait(),
+        DeleteTopic(after_s=0.1),
+        RestartNameServers(),
+    ),
     "idempotent sends stay with the former queues": program(
         ONE,
         POP_BY_KEY,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-import anyio
 from msgspec.structs import replace
 
 from trimq.admin.session import Session
@@ -44,8 +43,6 @@ __all__ = [
 ]
 
 READ_WRITE = PERM_READ | PERM_WRITE
-UNREGISTER_S = 1.0
-"""The time for trimq brokers to unregister a deleted topic from a name server that rejects our own request."""
 
 
 async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
@@ -138,10 +135,6 @@ async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[
             if route is not None and {queues.brokerName for queues in route.queueDatas} <= deleted:
                 await session.request(address, RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
         except TrimqError as error:
-            await anyio.sleep(UNREGISTER_S)
-            with suppress(TrimqError):
-                if await session.route(topic, at=address) is None:
-                    continue
             still.append(str(error))
     return still
 

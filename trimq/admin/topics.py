@@ -90,6 +90,8 @@ __all__ = [
 
 QUEUES_MAX = 65_535
 """A queue id has 16 bits in the log's tables."""
+UNREGISTER_S = 1.0
+"""The time for trimq brokers to unregister a deleted topic from a name server that has failed our own request."""
 _LIMITS_EXPECTED = "retention requires an age such as 2d or a queue size such as 500MiB"
 
 
@@ -658,10 +660,16 @@ class TopicAdmin(AdminBase):
         holders = await self._holders(name, cluster, broker, listed=await routed_groups(self.session, name))
         queues_stay = bool(broker) and len(holders) == 1 and await self._check_separable(name, holders)
         outcomes = await self.session.apply(partial(delete_at, self.session, name, unless_pending=queues_stay), holders)
-        left = await self.session.read_each(partial(queue_offsets, self.session, name), holders)
-        deleted = {group for group, queues in left.items() if queues is None}  # a send may have created it again
-        if still := await forget_topic(self.session, name, deleted):
-            raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
+
+        async def forget() -> list[str]:
+            left = await self.session.read_each(partial(queue_offsets, self.session, name), holders)
+            deleted = {group for group, queues in left.items() if queues is None}  # a send may have created it again
+            return await forget_topic(self.session, name, deleted)
+
+        if await forget():
+            await anyio.sleep(UNREGISTER_S)
+            if errors := "; ".join(await forget()):
+                raise NoRoute(f"the messages were deleted, but a name server may still list the topic: {errors}")
         return outcomes
 
     async def _check_separable(self, topic: str, holders: Mapping[str, str]) -> bool:
