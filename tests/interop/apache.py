@@ -147,7 +147,7 @@ class Apache:
                 raise AssertionError(f"Apache's {name} ended:\n{declared[-3000:]}")
 
 
-def _free_port(taken: set[int]) -> int:
+def free_port(taken: set[int]) -> int:
     """A free port whose neighbours are free too: brokers also listen on port - 2 and port + 1."""
     for port in range(21_000 + (time.monotonic_ns() // 1000) % 5000, 32_000, 10):
         if port in taken:
@@ -168,7 +168,7 @@ def apache(module: str, home: Path) -> Iterator[Apache]:
     """Start the servers of a release and wait until they are ready. Raises `Unavailable`."""
     built()
     taken: set[int] = set()
-    servers = Apache(module, home, _free_port(taken), {name: _free_port(taken) for name in ("broker-a", "broker-b")})
+    servers = Apache(module, home, free_port(taken), {name: free_port(taken) for name in ("broker-a", "broker-b")})
     try:
         for name in ("namesrv", *servers.ports):
             servers.start(name)
