@@ -11,6 +11,7 @@ from tests.twins.events import (
     LoseLeader,
     Outage,
     Promote,
+    ResetConnections,
     RestartNameServers,
     RollingRestart,
     SlowDisks,
@@ -205,6 +206,18 @@ EXAMPLES = {
         Wait(0.3),
         Send(count=20, keys=1, idempotent=True, sender="new", apart_s=0.4),
         Send(count=20, keys=1, sender="new", apart_s=0.4),
+    ),
+    "a pattern's consumer stops as it subscribes, and the lag ignores its filter": Program(
+        Layout(groups=2, accounts=True),
+        (Service("ordered pop", by_pattern=True, filtered=True),),
+        (
+            Send(count=3, takes_s=0.2, keys=1, sender="patient", by_level=True, apart_s=0.4),
+            Wait(),
+            ResetConnections(apart_s=1),
+            Backlog(service=1, count=8, takes_s=0.2, delay_s=30, by_level=True),
+            Wait(seconds=0.05),
+        ),
+        seed=75265,
     ),
 }
 

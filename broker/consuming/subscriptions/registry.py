@@ -53,15 +53,20 @@ class Usage(NamedTuple):
     """How a consumer reads a topic."""
 
     mode: ConsumeMode = "pull"
-    expression: str = ""
+    expression: str | None = None
+    """None if the filter is unknown, as after the consumer has left. The subscription then keeps its filter."""
     expression_type: str = "TAG"
     max_attempts: int = 0
     takes_young: bool = False
     """Whether it reads a young queue from its first message. Only the group's first consumer decides that."""
 
     def applied_to(self, subscription: Subscription) -> Subscription:
-        everything = self.expression.strip() in ("", "*")
-        expression, kind = ("", "TAG") if everything else (self.expression, self.expression_type or "TAG")
+        if self.expression is None:
+            expression, kind = subscription.expression, subscription.expression_type
+        elif self.expression.strip() in ("", "*"):
+            expression, kind = "", "TAG"
+        else:
+            expression, kind = self.expression, self.expression_type or "TAG"
         return structs.replace(
             subscription, mode=self.mode, expression=expression, expression_type=kind, max_attempts=self.max_attempts
         )
@@ -249,7 +254,7 @@ class SubscriptionRegistry(Component):
         """Record that a member pops the lite topics that its group is bound to."""
         parent = bound_topic(group)
         if max_attempts != self._max_attempts(group, parent):
-            self._record(group.name, parent, Usage("pop", max_attempts=max_attempts), "first")
+            self._record(group.name, parent, Usage("pop", "", max_attempts=max_attempts), "first")
 
     def _record(self, group: str, topic: str, usage: Usage, start: StartPolicy) -> None:
         if not self.is_tracked(group, topic):
@@ -295,8 +300,11 @@ class SubscriptionRegistry(Component):
         info = self._admission.ensure_group(group)
         if self.get(info, topic) is not None:
             return False
-        if start == "last" and self.by_pattern(info, name) is not None:
-            start = "client"  # start at the time of the pattern subscription
+        if (matched := self.by_pattern(info, name)) is not None:
+            if start == "last":
+                start = "client"  # start at the time of the pattern subscription
+            if usage.expression is None:
+                usage = usage._replace(expression=matched.expression, expression_type=matched.expression_type)
         queues = () if start == "first" else self._queues.served(topic)
         ends = {queue: queue.bounds()[1] for queue in queues}
         takes_young = usage.takes_young and start == "last"
