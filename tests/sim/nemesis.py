@@ -21,8 +21,10 @@ from broker.replication.replicator import RaftReplicator
 from broker.store.commit_log import open_commit_log
 from broker.store.entry import EntryKind
 from broker.store.fs_memory import MemoryFileSystem
+from raft.hard_state import BLOCK_BYTES, SLOT_BYTES
 from tests.replication.raft_cluster import bring_back, copy_of
 from tests.sim.world import CLIENT_IP, SimNode, World
+from trimq.sim.cluster import HARD_STATE, SimDisk
 
 __all__ = ["Nemesis"]
 
@@ -417,7 +419,19 @@ class Nemesis:
         """Flip bits on one node's disk. The node detects this when it reads them, at the latest on restart."""
         node = self.world.nodes[self.world.plan.rotten]
         disk = node.disks[self.rng.choice(self.world.groups)]
-        self._note(node.name, disk.corrupt(self.rng))
+        if self.rng.random() < 0.2 and node.up and disk.hard_state().term:
+            await self._rot_hard_state(node, disk)
+        else:
+            self._note(node.name, disk.corrupt(self.rng))
+
+    async def _rot_hard_state(self, node: SimNode, disk: SimDisk) -> None:
+        """Corrupt one copy in each slot and restart. A random bit rarely hits a record, and the next save hides it."""
+        self._note(node.name, HARD_STATE)
+        await self._down(node, power=False)
+        at = self.rng.randrange(2) * BLOCK_BYTES + self.rng.randrange(20)
+        for slot in (0, 1):
+            disk.flip(HARD_STATE, slot * SLOT_BYTES + at)
+        self.world.nursery.start_soon(self._return, node, self.rng.uniform(0.1, 3.0))
 
     async def _old_copy(self) -> None:
         """Restore an old copy of a node's disks, then kill the witness, which has the entries acknowledged since.

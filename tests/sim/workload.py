@@ -77,7 +77,8 @@ class _Sender:
         self.next_sequence += 1
         history.begin(value, queue_id(queue))
         message = Message(topic=queue.topic, body=full_body(value, self._load.world.plan.body_bytes))
-        again = self._rng.random() < 0.5
+        # A repeat is recognized by its first copy, which a retention of seconds may have deleted by then.
+        again = self._rng.random() < 0.5 and not self._load.world.plan.retention_s
         while True:
             receipt = None
             try:
