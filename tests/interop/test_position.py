@@ -3,6 +3,9 @@
 All clients run against one cluster at once, each with its own topic and consumer group, under a steady load. The
 committed offsets are read before each event. No acknowledged message may be skipped, and none below those offsets may
 come again. A group has one member whenever they are read, because two may both have a queue during a rebalance.
+
+A C++ member that loses a queue and regains it can stop reading, with Apache's brokers too. Here that can follow each
+kill of another member, so one replacement is allowed per kill, and the published result counts them.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ PAUSE_S = 0.4
 """The time between two sends to a queue."""
 PATIENCE_S = 240
 """The C++ client 2.1 can lose a pull when a broker is killed, and notices that only after two minutes."""
+REPLACE_AFTER_S = 70
+"""The wait before a C++ member that has stopped reading is replaced: twice the time for which a dead one is listed."""
 
 
 def _java(module: str) -> list[str]:
@@ -69,6 +74,8 @@ class Group:
     """For each reading, the event that followed, the number of deliveries before it, and the committed offsets."""
     stuck: str = ""
     """What it failed to do in time. It is not waited for again."""
+    killed: int = 0
+    replaced: int = 0
 
     def join(self, namesrv: str) -> None:
         home = self.home / f"{self.name}-{len(self.members)}"
@@ -95,19 +102,30 @@ class Group:
                 self.acked[body] = await producer.send(message, queue=queue)
             await trio.sleep(PAUSE_S)
 
-    async def note_commits(self, mq: trimq.Client, event: str) -> None:
-        """Wait until it has received and committed a new message in every queue, and note where it stands."""
+    async def note_commits(self, mq: trimq.Client, event: str, namesrv: str) -> None:
+        """Note where the group stands, once it has made progress."""
+        if "C++" in self.client.name and self.replaced < self.killed and not self.stuck:
+            with trio.move_on_after(REPLACE_AFTER_S):
+                await self._note_progress(mq, event)
+                return
+            self.replaced += 1
+            self.members[-1].close()
+            self.join(namesrv)
         with self.waiting("progress in every queue"):
-            async with mq.pull(self.name) as reader:
-                ends = {queue: (await reader.bounds(queue))[1] for queue in await reader.queues(self.name)}
-                while True:
-                    received = filter(None, map(self.acked.get, list(self.members[-1].got)))
-                    if {each.queue for each in received if each.offset >= ends[each.queue]} == ends.keys():
-                        offsets = {queue: await reader.committed(queue) or 0 for queue in ends}
-                        if all(offsets[queue] > end for queue, end in ends.items()):
-                            self.commits.append((event, len(self.got()), offsets))
-                            return
-                    await trio.sleep(0.5)
+            await self._note_progress(mq, event)
+
+    async def _note_progress(self, mq: trimq.Client, event: str) -> None:
+        """Wait until it has received and committed a new message in every queue."""
+        async with mq.pull(self.name) as reader:
+            ends = {queue: (await reader.bounds(queue))[1] for queue in await reader.queues(self.name)}
+            while True:
+                received = filter(None, map(self.acked.get, list(self.members[-1].got)))
+                if {each.queue for each in received if each.offset >= ends[each.queue]} == ends.keys():
+                    offsets = {queue: await reader.committed(queue) or 0 for queue in ends}
+                    if all(offsets[queue] > end for queue, end in ends.items()):
+                        self.commits.append((event, len(self.got()), offsets))
+                        return
+                await trio.sleep(0.5)
 
     def repeats(self) -> tuple[list[str], int]:
         """Describe the repeats from below an offset that had been read as committed, and count the others."""
@@ -147,6 +165,7 @@ async def stall(kind: str, cluster: LocalCluster, groups: list[Group]) -> None:
     for group, member in zip(groups, first, strict=True):
         if kind != "leader":
             member.close()
+            group.killed += 1
         if kind == "restart":
             group.join(cluster.namesrv_address)
     await trio.sleep(STALL_S)
@@ -158,7 +177,7 @@ async def drill(cluster: LocalCluster, killer: Killer, groups: list[Group]) -> N
         await trio.to_thread.run_sync(killer.healed)
         async with trio.open_nursery() as nursery:
             for group in groups:
-                nursery.start_soon(group.note_commits, mq, event)
+                nursery.start_soon(group.note_commits, mq, event, cluster.namesrv_address)
         print(f"{time.monotonic() - started:4.0f} s: {event}")
 
     started = time.monotonic()
@@ -215,6 +234,8 @@ def test_a_push_consumer_keeps_its_place(
     skipped = sorted(group.acked.keys() - group.got())
     old, others = group.repeats()
     note = f"{len(STALLS)} stalls; {len(old)} delivered again from below a commit, and {others} others"
+    if group.replaced:
+        note += f"; {group.replaced} members stopped reading and were replaced"
     record(
         row(
             result=FAILED if group.stuck or skipped or old else PASSED,
