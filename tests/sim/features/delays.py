@@ -2,8 +2,8 @@
 
 A message is delivered exactly once and never early, unless its recall was confirmed, in which case it is never
 delivered. A due time is checked in log time, which is the clock that it refers to. A delay level is a duration, so it
-must have passed in log time. After a clock step, which can make log time stand still, it may instead have passed on the
-leader's monotonic clock.
+must have passed in log time. After a clock step, which can make log time stand still, it may instead have passed in
+simulated time, on which Trio's timers run.
 """
 
 from __future__ import annotations
@@ -171,5 +171,5 @@ class Delays(Feature):
             return 0  # retention has removed it
         waited_ms: float = message.stored_ms - waiting.stored_ms
         if self.world.clock_steps:
-            waited_ms = max(waited_ms, self.placements.seconds_between(waiting, message) * 1000)
+            waited_ms = max(waited_ms, (self.placements.time_of(message) - self.placements.time_of(waiting)) * 1000)
         return sent.least_ms - waited_ms

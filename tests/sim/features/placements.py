@@ -19,7 +19,6 @@ class Placements:
     def __init__(self, world: World) -> None:
         self._world = world
         self._times: dict[int, dict[tuple[int, int], float]] = {}
-        self._rates: dict[tuple[int, int], float] = {}
 
     def watching(self) -> AbstractContextManager[object]:
         original = Sends._place
@@ -28,7 +27,6 @@ class Placements:
             places = original(sends, term, *given, **named)
             times = self._times.setdefault(sends.leader_term.log.lineage, {})
             times.update({(term.term, position): trio.current_time() for _, _, position in places})
-            self._rates[sends.leader_term.log.lineage, term.term] = self._world.clock.rate()
             return places
 
         return patch.object(Sends, "_place", place)
@@ -41,12 +39,6 @@ class Placements:
         """Return the term of the committed entry at a position."""
         committed = self._world.oracle.committed[self._world.lineage(group)]
         return next(entry.term for entry in committed if position < entry.end)
-
-    def seconds_between(self, first: Received, second: Received) -> float:
-        """Return the time between two placements, by the monotonic clock of the leader that made the second."""
-        group = second.queue.group
-        rate = self._rates[self._world.lineage(group), self.term_at(group, second.position)]
-        return (self.time_of(second) - self.time_of(first)) * rate
 
     def time_of(self, message: Received) -> float:
         group = message.queue.group
