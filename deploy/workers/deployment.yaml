@@ -1,4 +1,5 @@
 # Replace "shop" with your service, and the image with one that contains it.
+# In another namespace than the brokers', copy their ConfigMaps trimq-client and trimq-ca there.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -16,15 +17,15 @@ spec:
     spec:
       # Longer than --shutdown-timeout, so that finished jobs are acknowledged.
       terminationGracePeriodSeconds: 75
-      securityContext: {runAsNonRoot: true, runAsUser: 10001}
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: worker
           image: shop
           command: [trimq, run, "shop:app", --http, "0.0.0.0:8976", --shutdown-timeout, "60", --max-memory, "400"]
-          env:
-            - {name: NAMESRV_ADDR, value: "trimq-namesrv:9876"}
           envFrom:
+            - configMapRef: {name: trimq-client}  # NAMESRV_ADDR, and with TLS also TRIMQ_CA
             - secretRef: {name: shop-trimq, optional: true}  # TRIMQ_USER and TRIMQ_SECRET
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           ports: [{name: http, containerPort: 8976}]
           startupProbe:  # five minutes for imports and resources
             httpGet: {path: /readyz, port: http}
@@ -37,3 +38,8 @@ spec:
           resources:
             requests: {cpu: 250m, memory: 256Mi}
             limits: {memory: 900Mi}  # a process at its limit runs beside its successor
+          volumeMounts:
+            - {name: ca, mountPath: /etc/trimq}
+      volumes:
+        - name: ca
+          configMap: {name: trimq-ca, optional: true}

@@ -18,6 +18,7 @@ from string import ascii_lowercase
 from tempfile import TemporaryDirectory
 
 from trimq.deploy.certificates import check_host, is_address, issue
+from trimq.deploy.kubernetes import DATA, Pods, Replica
 from trimq.errors import BadRequest
 from trimq.wire.body.group import PORT_STRIDE
 
@@ -51,6 +52,8 @@ class _Cluster:
     hosts: Sequence[str]
     groups: int
     processes: int
+    data: str
+    """The directory in which a node keeps its data."""
     admin_secret: str = field(default_factory=_new_secret)
     cluster_key: str = field(default_factory=_new_secret)
     monitoring_secret: str = field(default_factory=_new_secret)
@@ -73,19 +76,22 @@ def bind_address(host: str) -> str:
     return host if is_address(host) else "0.0.0.0"  # noqa: S104
 
 
-def write_cluster(directory: Path, hosts: Sequence[str], groups: int = 1, processes: int | None = None) -> list[str]:
+def write_cluster(
+    directory: Path, machines: Sequence[str] | Pods, groups: int = 1, processes: int | None = None
+) -> list[str]:
     """Write the files into a new or empty directory, and return the names of the machines' subdirectories.
 
     Each machine runs every replica group, by default in a process of its own. Writes nothing on failure.
     Raises `BadRequest` for invalid hosts, and `OSError`.
     """
+    pods, hosts = (machines, machines.hosts) if isinstance(machines, Pods) else (None, machines)
     if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
         raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
     if not 1 <= groups <= GROUPS_MAX:
         raise BadRequest(f"a new cluster has 1 to {GROUPS_MAX} replica groups, not {groups}")
     if processes is not None and not 1 <= processes <= groups:
         raise BadRequest(f"--processes must be at least 1, and at most --groups, which is {groups}")
-    cluster = _Cluster(checked_hosts(hosts), groups, processes or groups)
+    cluster = _Cluster(checked_hosts(hosts), groups, processes or groups, DATA if pods else "data")
     if directory.exists() and any(directory.iterdir()):
         raise FileExistsError(f"{directory} is not empty, so nothing was written: choose another --dir")
     directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -102,7 +108,7 @@ def write_cluster(directory: Path, hosts: Sequence[str], groups: int = 1, proces
                 {
                     **{_broker_file(group): _broker_conf(cluster, number, group) for group in range(groups)},
                     "namesrv.conf": _namesrv_conf(cluster, host),
-                    "trimq.service": _template("trimq.service"),
+                    **({} if pods else {"trimq.service": _template("trimq.service")}),
                     "ca.pem": authority,
                 },
             )
@@ -118,7 +124,10 @@ def write_cluster(directory: Path, hosts: Sequence[str], groups: int = 1, proces
             },
         )
         write_private(work, {".gitignore": "*\n"})  # the directory holds secrets, and may be inside a checkout
-        write_private(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
+        if pods:
+            write_private(work, _for_kubernetes(cluster, pods))
+        else:
+            write_private(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
         for entry in list(work.iterdir()):
             entry.rename(directory / entry.name)
     return list(cluster.hosts)
@@ -173,7 +182,7 @@ def _namesrv_conf(cluster: _Cluster, host: str) -> str:
     return f"""\
 # The name server on {host}. Paths are relative to this directory.
 listenPort={NAMESRV_PORT}
-kvConfigPath=data/kvConfig.json
+kvConfigPath={cluster.data}/kvConfig.json
 {_server_conf(cluster, host)}"""
 
 
@@ -182,8 +191,16 @@ def _broker_file(group: int) -> str:
     return f"broker_{ascii_lowercase[group]}.conf" if group else "broker.conf"
 
 
+def _group_name(group: int) -> str:
+    return f"broker-{ascii_lowercase[group]}"
+
+
+def _metrics_port(group: int) -> int:
+    return METRICS_PORT + PORT_STRIDE * group
+
+
 def _broker_conf(cluster: _Cluster, number: int, group: int) -> str:
-    host, name, process = cluster.hosts[number], f"broker-{ascii_lowercase[group]}", group % cluster.processes
+    host, name, process = cluster.hosts[number], _group_name(group), group % cluster.processes
     peers = ";".join(f"n{each}-{address}" for each, address in enumerate(cluster.addresses(PEER_PORT + process)))
     spread = (
         f"preferredLeaderId=n{group % len(cluster.hosts)}\nnodeProcess={process + 1}\n" if cluster.groups > 1 else ""
@@ -192,7 +209,7 @@ def _broker_conf(cluster: _Cluster, number: int, group: int) -> str:
 # The broker on {host}. Paths are relative to this directory.
 brokerName={name}
 namesrvAddr={";".join(cluster.addresses(NAMESRV_PORT))}
-storePathRootDir=data/{name}
+storePathRootDir={cluster.data}/{name}
 fileReservedTime=72h
 
 enableDLegerCommitLog=true
@@ -211,7 +228,7 @@ initMonitoringUser={json.dumps({"username": MONITORING, "password": cluster.moni
 
 
 def _prometheus_yml(cluster: _Cluster) -> str:
-    ports = [METRICS_PORT + PORT_STRIDE * group for group in range(cluster.groups)]
+    ports = map(_metrics_port, range(cluster.groups))
     return f"""\
 # Paths are relative to this file.
 scrape_configs:
@@ -237,3 +254,9 @@ def _admin_env(cluster: _Cluster, authority: Path) -> str:
         "TRIMQ_SECRET": cluster.admin_secret,
     }
     return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+
+
+def _for_kubernetes(cluster: _Cluster, pods: Pods) -> dict[str, str]:
+    replicas = [Replica(_group_name(each), _broker_file(each), _metrics_port(each)) for each in range(cluster.groups)]
+    login = f"TRIMQ_USER={ADMIN}\nTRIMQ_SECRET={cluster.admin_secret}\n"
+    return {"admin.env": login, **pods.files(NAMESRV_PORT, replicas)}

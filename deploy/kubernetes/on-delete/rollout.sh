@@ -10,7 +10,10 @@ namespace=${namespace:-default}
 get() { kubectl --namespace "$namespace" get "$@"; }
 field() { get statefulset "$1" -o "jsonpath={$2}"; }
 
-for name in trimq-namesrv trimq; do
+# In the manifests of `trimq init`, the name servers run in the brokers' pods.
+namesrv=$(get statefulset trimq-namesrv --ignore-not-found -o name)
+
+for name in ${namesrv:+trimq-namesrv} trimq; do
   while :; do
     generation=$(field "$name" .metadata.generation)
     observed=$(field "$name" .status.observedGeneration)
