@@ -79,9 +79,9 @@ Wrote {directory}. It holds secrets, so keep it private.
      kubectl apply -k {shlex.quote(str(directory))}
      kubectl -n {namespace} wait --for=condition=Ready --timeout=10m pod/trimq-0 pod/trimq-1 pod/trimq-2
 2. Check the cluster:
-     kubectl -n {namespace} exec deploy/trimq-console -- trimq doctor
+     kubectl -n {namespace} exec deployment/trimq-console -- trimq doctor
 3. Open the console at http://127.0.0.1:9881/:
-     kubectl -n {namespace} port-forward deploy/trimq-console 9881""".split("\n")
+     kubectl -n {namespace} port-forward deployment/trimq-console 9881""".split("\n")
     )
 
 
