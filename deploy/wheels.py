@@ -1,4 +1,4 @@
-"""Build trimq's wheels into `dist/`, and smoke-test each one.
+"""Build trimq's source distribution into `dist/`, build the wheels from it, and smoke-test each one.
 
     python deploy/wheels.py                       # for every installed Python from 3.11 on
     python deploy/wheels.py python3.12            # for this Python only
@@ -53,15 +53,22 @@ def pythons() -> dict[str, str]:
 
 
 class Builder:
-    """A temporary directory with a fresh clone of the repository, and auditwheel."""
+    """A temporary directory with a fresh clone of the repository, its source distribution, and the packaging tools."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._source = folder / "trimq"
-        run("git", "clone", "-q", ROOT, self._source)
-        self.url = f"git+file://{self._source}"
+        source = folder / "trimq"
+        run("git", "clone", "-q", ROOT, source)
+        self.url = f"git+file://{source}"
         self._tools = self._environment(sys.executable)
-        run(self._tools / "pip", "install", "auditwheel>=6.4", "patchelf")
+        run(self._tools / "pip", "install", "auditwheel>=6.4", "patchelf", "build", "twine")
+        run(self._tools / "python", "-m", "build", "--sdist", "--outdir", DIST, source)
+        run("git", "clean", "-qfdx", cwd=source)
+        (self.sdist,) = DIST.glob("trimq-*.tar.gz")
+
+    def check_metadata(self) -> None:
+        """Check everything in `dist/` as PyPI will."""
+        run(self._tools / "twine", "check", "--strict", *DIST.glob("trimq-*"))
 
     def _fresh(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self._folder))
@@ -74,8 +81,7 @@ class Builder:
     def build(self, python: str, **environment: str) -> Path:
         """Build one wheel into `dist/`. auditwheel gives a compiled wheel its platform tag."""
         built = self._fresh()
-        run("git", "clean", "-qfdx", cwd=self._source)
-        run(python, "-m", "pip", "wheel", "--no-deps", "-w", built, self._source, **environment)
+        run(python, "-m", "pip", "wheel", "--no-deps", "--no-cache-dir", "-w", built, self.sdist, **environment)
         (wheel,) = built.glob("*.whl")
         if "-linux_" in wheel.name:
             path = f"{self._tools}:{os.environ['PATH']}"
@@ -194,7 +200,7 @@ def main() -> None:
         sys.exit("--git needs the whole history: git fetch --unshallow")
     chosen = args.python or list(pythons().values())
     DIST.mkdir(exist_ok=True)
-    for old in DIST.glob("trimq-*.whl"):
+    for old in DIST.glob("trimq-*"):
         old.unlink()
     with tempfile.TemporaryDirectory() as folder:
         builder = Builder(Path(folder))
@@ -209,6 +215,8 @@ def main() -> None:
             if args.git:
                 report("git, without a compiler", builder.check(python, builder.url, compiled=False, CC=NO_COMPILER))
                 report("git, with a compiler", builder.check(python, builder.url, compiled=True))
+        builder.check_metadata()
+        report(builder.sdist, "it and the wheels have valid metadata")
 
 
 if __name__ == "__main__":
