@@ -29,7 +29,7 @@ from broker.config import BrokerConfig, ConfigError, Loaded, load_config
 from broker.env import system_env
 from broker.log.compiled import make_run
 from broker.process import Broker, Env, Replica, StartError, check_configs, open_broker
-from broker.processes import READY, STARTED, die_with_parent, report, run_processes
+from broker.processes import READY, die_with_parent, report, report_running, run_processes
 from broker.replication.readiness import why_not_ready
 from broker.store.dispatch import COMPILED
 from broker.vip import needed_ports
@@ -130,12 +130,11 @@ async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround
 
             nursery.start_soon(stop_on_signal)
             # Not only once it is ready: the first machine of a cluster has to wait for the others.
-            on_started = partial(nursery.start_soon, systemd.keep_alive)
+            on_started = partial(nursery.start_soon, report_running if arguments.beside else systemd.keep_alive)
             if arguments.beside is None and len({config.node_process for config in configs}) > 1:
                 check_configs(configs)
-                await run_processes(
-                    _process_arguments(arguments, configs), on_started, partial(_print_ready, configs[0])
-                )
+                on_ready = partial(_print_ready, configs[0])
+                await run_processes(_process_arguments(arguments, configs), on_started, on_ready, hang_s=systemd.hang_s)
             else:
                 await _serve(configs, arguments.beside, env, on_started)
 
@@ -164,8 +163,6 @@ async def _serve(
     async with open_broker(configs, env, beside) as broker:
         quiet_collector()
         on_started()
-        if beside:
-            report(STARTED)
         await _wait_until_ready(broker)
         where = ", ".join(f"{replica.config.broker_name} at {replica.address}" for replica in broker.replicas)
         if beside:

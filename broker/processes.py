@@ -1,8 +1,8 @@
 """Runs a node's replica groups in several processes, so that it uses several cores.
 
 This process starts one broker for each value of `nodeProcess`, and restarts any that exits. They share its log. Each
-reports on its standard output that it has started and that it is ready, and dies when its standard input closes, so
-that none outlives a node that is killed.
+reports on its standard output that its event loop runs and that it is ready, and dies when its standard input closes,
+so that none outlives a node that is killed.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ import trio
 
 from broker.supervisor import BACKOFF_RESET_S, REOPEN_MAX_S, StartError
 
-__all__ = ["READY", "STARTED", "die_with_parent", "report", "run_processes"]
+__all__ = ["READY", "die_with_parent", "report", "report_running", "run_processes"]
 
 log = logging.getLogger(__name__)
 
-STARTED, READY = "trimq:started", "trimq:ready"
+RUNNING, READY = "trimq:started", "trimq:ready"
+REPORT_S: Final = 1.0
 RESTART_S: Final = 0.2
 """The first pause before a restart. It doubles while the process keeps exiting."""
 STOP_S: Final = 50.0
@@ -34,6 +35,13 @@ STOP_S: Final = 50.0
 def report(event: str, detail: str = "") -> None:
     with suppress(OSError):  # the node has been killed
         print(f"\n{event} {detail}", flush=True)  # an extension may have left a line unfinished
+
+
+async def report_running() -> None:
+    """Report that the stores are open, and repeat that for as long as this event loop runs."""
+    while True:
+        report(RUNNING)
+        await trio.sleep(REPORT_S)
 
 
 def die_with_parent() -> None:
@@ -48,14 +56,18 @@ def die_with_parent() -> None:
 
 
 async def run_processes(
-    arguments: Mapping[int, Sequence[str]], on_started: Callable[[], None], on_ready: Callable[[str], None]
+    arguments: Mapping[int, Sequence[str]],
+    on_started: Callable[[], None],
+    on_ready: Callable[[str], None],
+    *,
+    hang_s: float,
 ) -> None:
     """Keep a broker running for each of the numbered command lines until cancelled, and then stop them gracefully.
 
     `on_started` is called when all have opened their stores, and then `on_ready`, with the replicas of all processes.
-    Raises `StartError` if one fails at its first start.
+    One that has started is killed if it then hangs for `hang_s`. Raises `StartError` if one fails at its first start.
     """
-    children = [_Child(arguments[number], number) for number in sorted(arguments)]
+    children = [_Child(arguments[number], number, hang_s) for number in sorted(arguments)]
     async with trio.open_nursery() as nursery:
         for child in children:
             nursery.start_soon(child.keep_running)
@@ -68,12 +80,13 @@ async def run_processes(
 
 
 class _Child:
-    def __init__(self, arguments: Sequence[str], number: int) -> None:
+    def __init__(self, arguments: Sequence[str], number: int, hang_s: float) -> None:
         self.started = trio.Event()
         self.ready = trio.Event()
         self.replicas = ""
         self._command = [sys.executable, "-P", "-m", "trimq.servers", "broker", *arguments]
         self._number = number
+        self._hang_s = hang_s
 
     async def keep_running(self) -> None:
         pause_s = RESTART_S
@@ -110,7 +123,11 @@ class _Child:
             async with trio.open_nursery() as nursery:
                 with trio.CancelScope(shield=True) as reading:  # so that its output never blocks its shutdown
                     nursery.start_soon(self._wait, process, reading)
-                    await self._read(process.stdout)
+                    with trio.CancelScope() as watchdog:
+                        await self._read(process.stdout, watchdog)
+                    if watchdog.cancelled_caught:
+                        log.error("a broker process hangs, killing it", extra={"nodeProcess": self._number})
+                        process.kill()
         finally:
             with trio.CancelScope(shield=True):
                 await process.stdin.aclose()
@@ -127,13 +144,14 @@ class _Child:
             process.kill()
             reading.deadline = trio.current_time() + RESTART_S  # an extension's subprocess may hold the pipe open
 
-    async def _read(self, output: trio.abc.ReceiveStream) -> None:
+    async def _read(self, output: trio.abc.ReceiveStream, watchdog: trio.CancelScope) -> None:
         rest = b""
         async for data in output:
             *lines, rest = (rest + data).split(b"\n")
             for line in lines:
                 event, _, detail = line.decode(errors="replace").partition(" ")
-                if event == STARTED:
+                if event == RUNNING:
+                    watchdog.deadline = trio.current_time() + REPORT_S + self._hang_s
                     self.started.set()
                 elif event == READY:
                     self.replicas = detail

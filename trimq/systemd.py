@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 from contextlib import suppress
+from math import inf
 
 import trio
 
@@ -23,6 +24,11 @@ class Systemd:
     @property
     def has_watchdog(self) -> bool:
         return bool(self._address and self._watchdog_s)
+
+    @property
+    def hang_s(self) -> float:
+        """How long the service may hang before systemd restarts it."""
+        return self._watchdog_s if self.has_watchdog else inf
 
     def ready(self) -> None:
         self._send(b"READY=1")

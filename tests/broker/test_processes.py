@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -29,10 +29,10 @@ def write_node(folder, *extra):
 
 
 @contextmanager
-def running(folder):
+def running(folder, **environment):
     command = [sys.executable, "-m", "trimq", "node", str(folder)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, **pipes, env={**os.environ, "PYTHONPATH": str(ROOT)}) as node:
+    with subprocess.Popen(command, **pipes, env={**os.environ, "PYTHONPATH": str(ROOT), **environment}) as node:
         try:
             yield node
         finally:
@@ -64,6 +64,22 @@ def test_a_crashed_process_is_restarted_alone_and_none_outlives_the_node(tmp_pat
         node.terminate()
         assert node.communicate(timeout=30)[1].count("broker stopping") == 3
         assert node.returncode == 0
+
+
+def test_under_a_watchdog_a_process_that_hangs_is_restarted(tmp_path):
+    namesrv = write_node(tmp_path, "", "")
+    with running(tmp_path, NOTIFY_SOCKET=str(tmp_path / "systemd"), WATCHDOG_USEC="5000000") as node:
+        assert "is ready" in node.stdout.readline()
+        with trimq.blocking.connect(namesrv, default_timeout=60) as mq:
+            mq.admin.create_topic("jobs", queues=1)
+            frozen = psutil.Process(pids(mq)["g2"])
+            frozen.suspend()
+            try:
+                frozen.wait(60)
+            finally:
+                with suppress(psutil.NoSuchProcess):
+                    frozen.kill()
+            assert {mq.send("jobs", "x", order_key=key).queue.group for key in "ab"} == {"g1", "g2"}
 
 
 def test_a_process_that_cannot_start_ends_the_node(tmp_path):
