@@ -58,6 +58,7 @@ nav:
           - reference/upgrade-from-0.2.md
           - reference/troubleshooting.md
           - reference/known-issues.md
+          - reference/rare-issues.md
           - reference/performance.md
           - reference/glossary.md
       - Writing applications:
