@@ -540,7 +540,9 @@ class App:
             await stack.enter_async_context(_set_up(client, steps))
             middleware, hooks = django_wrappers(is_test=is_test)
             middleware, hooks = middleware + self._middleware, hooks + self._hooks
-            host = Host(self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit)
+            host = Host(
+                self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit, self._on_stuck
+            )
             handlers: dict[str, tuple[CallNext, int]] = {}
             for name, group in self._groups.items():
                 filters = {topic: handler.filter for topic, handler in group.handlers.items()}
@@ -748,6 +750,12 @@ class App:
             topic: ArgumentReader(handler.function, handler.task, self._resources)
             for topic, handler in group.handlers.items()
         }
+
+    def _on_stuck(self) -> None:
+        """Only the end of the process ends such a job, and only a supervisor can bring that about."""
+        log.error("a job ignores its cancellation and keeps its slot: do not catch BaseException around `await`")
+        if self._monitor is not None and self._on_exit is not None:
+            self._on_exit(SystemExit(1))
 
     async def _call_timed_job(self, job: Callable[[], object]) -> object:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""

@@ -43,7 +43,7 @@ from trimq.message.batch import BatchElement
 from trimq.message.properties import get
 from trimq.message.record import iter_records, pack_record, unpack_record
 from trimq.sim import run_simulation
-from trimq.tasks.apart import run_apart
+from trimq.tasks.apart import Cleanup, run_apart
 from trimq.tasks.arguments import Arguments
 from trimq.tasks.resources import Resources
 from trimq.wire.command import Command, encode
@@ -212,11 +212,12 @@ def test_the_call_of_a_job_under_asyncio() -> None:
     async def body() -> None:
         arguments, job = Arguments("charge", charge, Resources()), Message.of("charge", {"order": 7})
         arguments.decode(job, str)
-        await run_apart(partial(charge, 7), 1)  # imports AnyIO's backend
+        cleanup = Cleanup(1, pytest.fail)
+        await run_apart(partial(charge, 7), cleanup)  # imports AnyIO's backend
         with counted_calls() as found:
             for _ in range(COUNT):
                 positional, named = arguments.decode(job, str)
-                await run_apart(partial(charge, *positional, **named), 1)
+                await run_apart(partial(charge, *positional, **named), cleanup)
         assert found["calls"] / COUNT < 177
 
     asyncio.run(body())

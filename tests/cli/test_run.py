@@ -116,6 +116,40 @@ def test_a_handler_that_exits_gets_its_worker_replaced(mq, project: Path) -> Non
         assert ready(process) != first
 
 
+STUBBORN = """
+import anyio
+from trimq import RetryPolicy
+from trimq.app import App
+from trimq.tasks import apart
+
+apart.STUCK_S = 0.2
+app = App(name="billing", shutdown_timeout=0)
+
+@app.task(timeout=0.2, retry=RetryPolicy(max_attempts=1))
+async def poll() -> None:
+    while True:
+        try:
+            await anyio.sleep(1)
+        except:
+            pass
+"""
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_job_that_ignores_its_cancellation_gets_its_worker_replaced(mq, project: Path, backend: str) -> None:
+    (project / "billing.py").write_text(STUBBORN)
+    options = ["-n", mq.namesrv, "--max-jobs", "100", "--loop", backend]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        started = (int(line.rpartition(" ")[2][:-2]) for line in process.stderr if line.startswith("trimq: consuming"))
+        first = next(started)
+        try:
+            client.send("billing-poll", {})
+            assert any("ignores its cancellation" in line for line in process.stderr)
+            assert next(started) != first
+        finally:
+            os.kill(first, signal.SIGKILL)  # the supervisor would wait 30 s more
+
+
 def page(port: int, path: str) -> tuple[int, str]:
     with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
         connection.request("GET", path)

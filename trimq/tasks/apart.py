@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import asyncio  # noqa: TID251  (a job under asyncio expects asyncio's cancellation)
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
 
 import anyio
 import sniffio
 
-__all__ = ["run_apart"]
+__all__ = ["Cleanup", "run_apart"]
+
+STUCK_S: Final = 10.0
+"""How long a job may go on while each of its `await`s is cancelled. One that takes longer catches those in a loop."""
+
+
+class Cleanup(NamedTuple):
+    """What follows the cancellation of an async job."""
+
+    seconds: float
+    """The time that asyncio gives it to await its cleanup."""
+    on_stuck: Callable[[], None]
 
 
 class _Attempt:
@@ -60,17 +72,17 @@ def _would_stop_worker(error: BaseException) -> bool:
     return not is_cancellation and error.subgroup((SystemExit, KeyboardInterrupt)) is None
 
 
-async def run_apart(work: Callable[[], Awaitable[object]], cleanup_s: float | None) -> object:
+async def run_apart(work: Callable[[], Awaitable[object]], cleanup: Cleanup | None) -> object:
     """Await `work` in a new task. If that returns although it was cancelled, its result counts.
 
-    With `cleanup_s`, asyncio cancels it in its own way. Work that waits for a thread needs AnyIO's shields instead.
+    With `cleanup`, asyncio cancels it in its own way. Work that waits for a thread needs AnyIO's shields instead.
     """
     attempt = _Attempt(work)
     try:
-        if cleanup_s is not None and sniffio.current_async_library() == "asyncio":
-            await _run_in_asyncio(attempt, cleanup_s)
+        if cleanup is not None and sniffio.current_async_library() == "asyncio":
+            await _run_in_asyncio(attempt, cleanup)
         else:
-            await _run_in_task_group(attempt)
+            await _run_in_task_group(attempt, cleanup)
     except anyio.get_cancelled_exc_class() as cancellation:
         if attempt.error is not None:  # a timeout reports where the job was
             cancellation.__traceback__, attempt.error = attempt.error.__traceback__, None
@@ -78,16 +90,38 @@ async def run_apart(work: Callable[[], Awaitable[object]], cleanup_s: float | No
     return attempt.outcome()
 
 
-async def _run_in_task_group(attempt: _Attempt) -> None:
+async def _run_in_task_group(attempt: _Attempt, cleanup: Cleanup | None) -> None:
+    ended = anyio.Event()
+
+    async def run() -> None:
+        await attempt.run()
+        ended.set()
+
     try:
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(attempt.run)
+            tasks.start_soon(run)
+            if cleanup is not None:
+                try:
+                    await ended.wait()
+                except anyio.get_cancelled_exc_class():
+                    await _wait_for_end(ended.wait, cleanup)
+                    raise
     except anyio.get_cancelled_exc_class():
         if attempt.is_cancelled:
             raise
 
 
-async def _run_in_asyncio(attempt: _Attempt, cleanup_s: float) -> None:
+async def _wait_for_end(wait: Callable[[], Awaitable[object]], cleanup: Cleanup) -> None:
+    """Wait for a cancelled job, and report it if it seems to go on for ever."""
+    with anyio.CancelScope(shield=True):
+        with anyio.move_on_after(STUCK_S) as patience:
+            await wait()
+        if patience.cancelled_caught:
+            cleanup.on_stuck()
+            await wait()
+
+
+async def _run_in_asyncio(attempt: _Attempt, cleanup: Cleanup) -> None:
     """A cancellation reaches the job once, so that it can await its cleanup. Only later is every `await` cancelled."""
     last_resort = anyio.CancelScope()
 
@@ -103,9 +137,9 @@ async def _run_in_asyncio(attempt: _Attempt, cleanup_s: float) -> None:
     except asyncio.CancelledError:
         task.cancel()
         with anyio.CancelScope(shield=True):
-            await asyncio.wait([task], timeout=cleanup_s)
-            last_resort.cancel()
-            await asyncio.wait([task])
+            await asyncio.wait([task], timeout=cleanup.seconds)
+        last_resort.cancel()
+        await _wait_for_end(lambda: asyncio.wait([task]), cleanup)
         if attempt.is_cancelled:
             raise
         return

@@ -27,7 +27,7 @@ from trimq.client.unawaited import Calls, call_checked, noting, recording, requi
 from trimq.message.names import DLQ_PREFIX
 from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
-from trimq.tasks.apart import run_apart
+from trimq.tasks.apart import Cleanup, run_apart
 from trimq.tasks.declaring import TaskWorker
 from trimq.tasks.hooks import Hook, await_in_hooks, call_in_hooks
 from trimq.tasks.reading import ArgumentReader
@@ -79,6 +79,8 @@ class Host:
     call_timed_job: _InThread
     on_exit: Callable[[SystemExit], None] | None
     """Stops the application, if it has the process to itself."""
+    on_stuck: Callable[[], None]
+    """Called for an async job that goes on after its cancellation."""
 
 
 def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host) -> CallNext:
@@ -94,14 +96,14 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
     in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
     if limit_s:
         in_thread = host.call_timed_job
-    cleanup_s = min(limit_s or inf, CLOSE_GRACE_S) if is_task else None
+    cleanup = Cleanup(min(limit_s or inf, CLOSE_GRACE_S), host.on_stuck) if is_task else None
 
     async def call_handler(message: Received) -> object:
         topic = _declared_topic(group, message)
         function = group.handlers[topic].function
         arguments, named = readers[topic].read(message, supply)
         if not is_async[topic]:
-            call = partial(_call_plain, partial(function, *arguments, **named), message, hooks, in_thread, cleanup_s)
+            call = partial(_call_plain, partial(function, *arguments, **named), message, hooks, in_thread, cleanup)
             return raise_if_outcome(await call_checked(partial(_let_finish, call), message))
         if hooks:
             return await await_in_hooks(hooks, message, partial(_call_async, partial(function, *arguments, **named)))
@@ -112,7 +114,7 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
     for middleware in reversed(host.middleware):
         chain = partial(_call_middleware, middleware, chain)
     if is_task and not has_threads:
-        chain = partial(_call_apart, chain, cleanup_s)
+        chain = partial(_call_apart, chain, cleanup)
 
     async def handle(message: Received) -> None:
         try:
@@ -207,8 +209,8 @@ async def _call_middleware(middleware: Middleware, call_next: CallNext, message:
     return raise_if_outcome(result)
 
 
-async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received) -> object:
-    return await run_apart(partial(call, message), cleanup_s)
+async def _call_apart(call: CallNext, cleanup: Cleanup | None, message: Received) -> object:
+    return await run_apart(partial(call, message), cleanup)
 
 
 async def _call_async(handler: Callable[[], object]) -> object:
@@ -221,7 +223,7 @@ async def _call_plain(
     message: Received,
     hooks: Sequence[Hook],
     in_thread: _InThread,
-    cleanup_s: float | None,
+    cleanup: Cleanup | None,
 ) -> object:
     def call() -> object:
         thread_calls.set(calls)  # in the thread's copy of the context
@@ -232,6 +234,6 @@ async def _call_plain(
     if inspect.isawaitable(result):  # as from a plain decorator around an async function
         awaitable = result
         pending = partial(await_in_hooks, hooks, message, lambda: awaitable)
-        result = await (pending() if cleanup_s is None else run_apart(pending, cleanup_s))
+        result = await (pending() if cleanup is None else run_apart(pending, cleanup))
     require_awaited(calls, result, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
