@@ -80,8 +80,8 @@ def java(module: str, suite: Suite, *, creates_topics: bool) -> Results:
     run = partial(suite.run, cwd=home)
     for path in home.glob("src/test/**/*Test.java"):
         disable_other_hosts(path)
-    run("mvn", "-B", "-q", "dependency:build-classpath", "-Dmdep.outputFile=classpath", "-DexcludeArtifactIds=lombok")
-    jars = f"{(home / 'classpath').read_text().strip()}:jars/*"  # in Maven's order, since two have the same classes
+    run("mvn", "-B", "-q", "dependency:build-classpath", "-Dmdep.outputFile=classpath")
+    jars = f"jars/*:{(home / 'classpath').read_text().strip()}"  # in Maven's order, since two have the same classes
     for artifact in LOMBOK, LAUNCHER:
         run("mvn", "-B", "-q", "dependency:copy", f"-Dartifact={artifact}", "-DoutputDirectory=jars")
     run("javac", "-encoding", "UTF-8", "-cp", jars, "-d", "classes", *home.glob("src/**/*.java"))
