@@ -33,6 +33,27 @@ def test_a_database_in_memory_is_explained(tmp_path):
     assert 'add "TEST": {"NAME": "test.db"}' in done.stdout
 
 
+UNMARKED = """
+from django.db import connection
+from shop.jobs import app
+
+def test_it(mq_app):
+    mq_app(app, outbox=connection).drain()
+"""
+
+
+def test_a_test_without_a_database_leaves_the_real_outbox_alone(tmp_path):
+    project = django_shop(tmp_path, SQLITE + TEST_FILE)
+    for arguments in ["migrate"], ["shell", "-c", PLACE]:
+        subprocess.run([sys.executable, "manage.py", *arguments], cwd=project, check=True)
+    (project / "test_unmarked.py").write_text(UNMARKED)
+    command = [sys.executable, "-m", "pytest", "test_unmarked.py"]
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+    with closing(sqlite3.connect(project / "shop.db")) as db:
+        assert db.execute("SELECT count(*) FROM trimq_outbox").fetchall() == [(1,)]
+    assert "Database access not allowed" in done.stdout
+
+
 def test_the_commands_set_django_up_and_bill_an_order(mq, tmp_path, monkeypatch):
     project = django_shop(tmp_path, SQLITE)
     monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)

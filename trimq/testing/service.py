@@ -165,6 +165,9 @@ def open_service(app: App, namesrv: str, *, outbox: str | Path | Connection | No
 
     `outbox` is a database whose rows are relayed meanwhile, as for `App.relay`.
     """
+    # The relay has its own connection, so it would get past pytest-django's guard and empty the real database's outbox.
+    if (connect := getattr(outbox, "ensure_connection", None)) is not None:
+        connect()
     if getattr(outbox, "in_atomic_block", False):
         raise BadRequest(
             "the test runs in a transaction, whose rows neither the relay nor a job can see",
