@@ -266,6 +266,15 @@ def test_a_relay_does_not_start_on_a_file_that_it_cannot_open(tmp_path: Path) ->
     anyio.run(body, backend="trio")
 
 
+def test_an_idle_relay_does_not_compete_for_the_write_lock(namesrv: str, tmp_path: Path) -> None:
+    path = tmp_path / "shop.db"
+    with closing(shop(path)) as db, blocking.connect(namesrv) as mq, mq.outbox(path) as relay:
+        db.execute("BEGIN IMMEDIATE")
+        relay.notify()
+        relay.drain(timeout=15)
+        db.rollback()
+
+
 def test_a_locked_database_is_not_called_one_without_tables(tmp_path: Path) -> None:
     path = tmp_path / "shop.db"
     with closing(shop(path)) as other, closing(sqlite3.connect(path, timeout=0)) as db:

@@ -103,19 +103,24 @@ class Sqlite:
     def __init__(self, path: Path) -> None:
         self.name = str(path)
 
+    async def read(self, work: Callable[..., T], *args: object) -> T:
+        """Take no write lock: an application's transaction that has read already would fail at once to get it."""
+        return await self._run("BEGIN", work, *args)
+
     async def write(self, work: Callable[..., T], *args: object) -> T:
+        return await self._run("BEGIN IMMEDIATE", work, *args)
+
+    async def _run(self, begin: str, work: Callable[..., T], *args: object) -> T:
         """Run `work` in one transaction on a new connection. If it fails, closing the connection rolls back."""
 
         def transaction() -> T:
             with closing(sqlite3.connect(self.name, timeout=LOCKED_S, isolation_level=None)) as db:
-                db.execute("BEGIN IMMEDIATE")
+                db.execute(begin)
                 result = work(db, *args)
                 db.execute("COMMIT")
                 return result
 
         return await in_own_thread(transaction)
-
-    read = write
 
     def is_misconfigured(self, error: Exception) -> bool:
         """Return whether an error at the start means that the file cannot be an outbox."""
