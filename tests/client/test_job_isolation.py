@@ -265,6 +265,7 @@ class Point(msgspec.Struct):
         (str, "abc", b"abc"),
         (Any, {"file": "abc"}, {"file": b"abc"}),
         (bytes, b"abc", "abcd"),
+        (int, 1, object()),
     ],
 )
 def test_an_argument_that_would_change_or_breaks_a_constraint_is_refused(kind, valid, invalid):

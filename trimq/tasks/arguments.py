@@ -114,7 +114,7 @@ class Arguments:
         parts = []
         try:
             given = dict(self._sent.bind(*positional, **named).arguments)
-            body, _ = encode(given)
+            body = self._encode_all(given)
             check_size(body)
             for name, raw in _decode_object(body).items():
                 with _naming(name):
@@ -132,6 +132,20 @@ class Arguments:
                 advice="split them over several jobs",
             )
         return body, {DETAILS: packed}
+
+    def _encode_all(self, given: Mapping[str, object]) -> bytes:
+        try:
+            return encode(given)[0]
+        except BadRequest:
+            for name, value in given.items():
+                try:
+                    encode_value(value)
+                except BadRequest as error:
+                    raise BadRequest(
+                        f"cannot send task {self._name}: argument {name}: {error.__cause__}",
+                        advice="pass what JSON can hold, such as the id of a database's object",
+                    ) from error.__cause__
+            raise
 
     def decode(self, message: Received, supply: Callable[[Any], object]) -> tuple[list[object], dict[str, object]]:
         """Return the arguments for a job. `supply` returns the resource of a type. Raises `InvalidBody` or `Retry`."""

@@ -132,7 +132,7 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
             if under_trio and needs_asyncio(error):
                 raise RuntimeError(
                     "the handler uses asyncio, but the application runs on Trio:"
-                    ' start it with `trimq run`, or call app.run(backend="asyncio")'
+                    ' start it with `trimq run`, or call app.run(backend="asyncio"). In a test, use mq_app'
                 ) from error
             if message.wants_reply:
                 await refuse_late_retry(run.client.instance, message, error, attempt_of(message).current_policy)
