@@ -1,8 +1,9 @@
-"""Lease renewal, which keeps a push consumer's messages invisible while the client is a connected member.
+"""Lease renewal, which keeps a push consumer's messages invisible while the client is connected and alive.
 
 A push consumer specifies no invisible time. Its messages are leased for one minute, and the lease is renewed until the
-client closes its telemetry stream or its connection, and only while its heartbeats keep it in its consumer group. A
-slow handler thus keeps its message, and the messages of a dead or frozen client are redelivered a minute after that.
+client closes its telemetry stream or its connection, and only while its heartbeats keep it in its consumer group, or
+it answers pings: when its route changes, a client may send its heartbeats to another replica. A slow handler thus keeps
+its message, and the messages of a dead or frozen client are redelivered a minute after that.
 
 Every handle of a delivery stays valid until the delivery ends, so the client can settle a renewed message through any
 replica. Below feature level 7 the leader may be of an earlier release, whose renewals replace the handle. For that case
@@ -139,12 +140,14 @@ class Renewal:
         while True:
             await trio.sleep(EVERY_S)
             now = trio.current_time()
+            for connection in dict.fromkeys(client.connection for client in self._by_client):
+                connection.ping()
             async for group, receipt in Sliced(self._leases, REQUESTS_PER_PASS // 2):  # a pass may serve two slices
                 if (lease := self._leases.get((group, receipt))) is None:
                     continue
                 if lease.client.left or lease.until <= now:
                     self._forget(group, receipt)
-                elif not self._is_member(lease):
+                elif not self._is_member(lease) and now - lease.client.connection.pinged_at > 2 * EVERY_S:
                     if now - lease.extended >= LEASE_MS / 1000:  # until then, the client may still return
                         self._forget(group, receipt)
                 elif now - lease.since >= EVERY_S and not lease.renewing:

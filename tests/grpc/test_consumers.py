@@ -107,6 +107,20 @@ async def test_a_frozen_client_loses_its_message_with_its_membership(autojump_cl
         assert trio.current_time() - begun > SILENCE_S
 
 
+async def test_a_client_whose_heartbeats_go_to_another_replica_keeps_its_message(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "moved@1") as moved:
+        await user.send("t", b"work")
+        await moved.subscribe()
+        _, [message] = await moved.receive()
+        async with consumer_of(world, replica, "other@2") as other, trio.open_nursery() as nursery:
+            nursery.start_soon(moved.closed)  # it only reads, which answers pings
+            with trio.move_on_after(3 * SILENCE_S):
+                while True:
+                    assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
+            nursery.cancel_scope.cancel()
+        assert await moved.ack(message) == Code.OK
+
+
 async def test_renewal_resumes_for_a_client_that_is_a_member_again(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "paused@1") as paused:
         await user.send("t", b"work")

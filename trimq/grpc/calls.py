@@ -152,6 +152,7 @@ class GrpcClient:
         self, clients: GrpcClients, connection: GrpcConnection, client_id: str, declared: Mapping[str, str]
     ) -> None:
         self.id = client_id
+        self.connection = connection
         self.peer = connection.peer
         self.local = connection.local
         self.pacing = connection.pacing

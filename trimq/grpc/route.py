@@ -2,8 +2,9 @@
 
 Clients connect to exactly the addresses returned here. Each replica group appears as one broker with id 0 for both
 reads and writes. Its endpoints are the addresses of all its replicas, the leader first, since any replica forwards
-requests. Most clients fail over to the next address by themselves. Clients that cannot handle a second address get only
-the leader's. So do all clients if the addresses are host names, because the protocol allows only one.
+requests; the Python and Go clients sort them. Most clients fail over to the next address by themselves. Those that
+cannot handle a second address get only the leader's. So do all clients if the addresses are host names, because the
+protocol allows only one.
 
 A client requests routes from its configured endpoint and includes that endpoint in the request. The addresses of
 servers on this host are derived from it (`Routing.seen`), so port mappings, containers and host names work without

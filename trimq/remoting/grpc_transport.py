@@ -45,6 +45,7 @@ import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import IntEnum
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
 
@@ -305,6 +306,8 @@ class GrpcConnection:
         self.held_bytes = 0
         """The bytes held for this client, as last reported to the server."""
         self.pacing = link.pacing
+        self.pinged_at = -inf
+        """When the client last answered a ping."""
         self._link = link
         self._server = server
         self._service = service
@@ -422,7 +425,7 @@ class GrpcConnection:
                 else:
                     self._forget(call, delivered=False)
             case ngh2.PingAcknowledged():
-                self._shutdown_acked = self.draining
+                self._shutdown_acked, self.pinged_at = self.draining, trio.current_time()
             case ngh2.ConnectionClosed():
                 self._ended = True
                 if event.error_code:
@@ -665,6 +668,13 @@ class GrpcConnection:
         if self._calls:
             self._link.last_activity = now
 
+    def ping(self) -> None:
+        """Ask the client for a sign of life. Its answer sets `pinged_at`."""
+        if not self._ended:
+            with suppress(ngh2.NGH2Error):  # the client violated the protocol, and gets that error instead
+                self._http.ping()
+                self._flush_output()
+
     def leave(self) -> None:
         """Notify the client of the shutdown. The connection closes once its calls have ended."""
         self.draining = True
@@ -672,8 +682,7 @@ class GrpcConnection:
             return
         with suppress(ngh2.NGH2Error):  # the client violated the protocol, and gets that error instead
             self._http.send_shutdown_notice()
-            self._http.ping()
-            self._flush_output()
+        self.ping()
         for call in [each for each in self._calls.values() if not each.over]:
             self._notify(self._service.on_leave, call)
 
