@@ -136,7 +136,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
         task_started.send(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if task.takes_context else []
         try:
-            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+            value = _as_json(task.call(*context, *result.args, **result.kwargs))
         except Exception as error:
             if _is_final(message, error):  # Django logs this signal as an error
                 kind = type(error)
@@ -178,6 +178,13 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
             except JobFailed as error:  # it has expired, or was too large
                 raise TaskResultDoesNotExist(str(error)) from error
         raise TaskResultDoesNotExist(result_id)
+
+
+def _as_json(value: object) -> Any:
+    try:
+        return normalize_json(value)
+    except (TypeError, ValueError, RecursionError) as error:  # its work is done, so it must not be retried
+        raise DeadLetter(f"the task has run, but returned an invalid value: {error}") from error
 
 
 def _is_final(message: Received, error: Exception) -> bool:

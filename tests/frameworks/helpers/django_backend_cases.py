@@ -47,6 +47,12 @@ def fail_until(context, attempt):
 
 
 @task
+def return_a_set():
+    ran.append("set")
+    return {1}
+
+
+@task
 def wait():
     ran.append("wait")
     may_end.wait(60)
@@ -128,6 +134,13 @@ def test_failed_attempts_are_retried_and_only_the_last_is_reported(mq_app):
     assert dies.errors[-1].traceback.endswith("KeyError: 3\n")
     assert sorted(ends) == sorted([(recovers.id, "SUCCESSFUL"), (dies.id, "FAILED")])
     assert events == [{"task": "test_cases.fail_until", "job_id": dies.id}]
+
+
+def test_a_task_that_returns_an_invalid_value_fails_without_running_again(mq_app):
+    service, result = mq_app(app), return_a_set.enqueue()
+    service.drain()
+    result.refresh()
+    assert (ran, result.status) == (["set"], TaskResultStatus.FAILED)
 
 
 def test_a_job_can_only_call_a_task(mq_app):
