@@ -232,7 +232,12 @@ class DynamicGroups:
         """
         if header.group == self._base.broker_name:
             hosted = ", ".join(each.group for each in await load_added(self._first_store()) if each.peers)
-            then = "delete its file and restart the node instead" if self._beside else "stop the process instead"
+            then = (
+                "instead, delete its file on each machine and restart them in turn, without maintenance; "
+                "then repeat this with --force"
+                if self._beside
+                else "stop the process instead"
+            )
             then = f"its store also records {hosted}, so remove those first" if hosted else then
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,

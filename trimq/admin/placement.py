@@ -28,6 +28,7 @@ from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
     LOGICAL_QUEUES_MAX,
+    STRICT_ORDER,
     MoveQueues,
     TopicConfig,
     TopicConfigTable,
@@ -351,6 +352,8 @@ class Drain:
             if is_open:
                 perms[self.group] = config.perm & ~PERM_WRITE
                 steps.append(f"{name}: becomes read-only in {self.group}")
+                if config.attributes.get(STRICT_ORDER) == "true":
+                    steps[-1] += ", and its keys move: to keep their order, stop its senders until it is consumed"
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"
@@ -508,7 +511,11 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     for address in addresses:
         header = RemoveGroupHeader(group=group, preview=True)
         declared = (await session.request(address, RequestCode.REMOVE_GROUP, header.to_ext())).ext
-        advice = "" if declared["forgotten"] == "true" else "; omit its -c file at the next start"
+        advice = (
+            ""
+            if declared["forgotten"] == "true"
+            else "; omit its -c file at the next start, or with trimq node delete its broker_*.conf"
+        )
         stays.append(f"{address}: files remain in {declared['store']}{advice}")
     if not force:
         work = await Drain.of(session, group)
