@@ -108,8 +108,7 @@ def write_cluster(
                 {
                     **{_broker_file(group): _broker_conf(cluster, number, group) for group in range(groups)},
                     "namesrv.conf": _namesrv_conf(cluster, host),
-                    **({} if pods else {"trimq.service": _template("trimq.service")}),
-                    "ca.pem": authority,
+                    **({} if pods else {"trimq.service": _template("trimq.service"), "ca.pem": authority}),
                 },
             )
             for name in (f"{host}.pem", f"{host}.key"):

@@ -1,6 +1,6 @@
 """The manifests that run the nodes of `trimq init` as the pods of a StatefulSet.
 
-A pod has a container for its name server and one for each replica group, so it is ready only when all its replicas are.
+A pod has a container for its name server and one for each replica group, so it is ready only when those replicas are.
 """
 
 from __future__ import annotations
@@ -285,6 +285,8 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      # A job that hangs must not block the next one.
+      activeDeadlineSeconds: 72000
       template:
         spec:
           restartPolicy: OnFailure
