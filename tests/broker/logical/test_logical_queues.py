@@ -28,6 +28,7 @@ from trimq.remoting.client import open_remoting_client
 from trimq.sim.cluster import SimClock
 from trimq.wire.body.route import MappingDetail, MappingItem, TopicRouteData
 from trimq.wire.body.stats import TimeSpans, TopicStatsTable
+from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
@@ -363,7 +364,7 @@ async def test_an_interrupted_mqadmin_hides_no_messages_permanently(site: Site) 
 @simulated
 async def test_the_plan_of_a_drain_says_that_the_keys_of_a_strict_topic_move(site: Site) -> None:
     await site.mq.admin.create_topic("bills")
-    await site.mq.admin.update_topic("bills", strict_order=True)
+    await site.mq.admin.update_topic("bills", attributes="+order.strict=true")
     steps = await (await Drain.of(site.session, A)).close(preview=True)
     assert [step.partition(":")[0] for step in steps if "its keys move" in step] == ["bills"]
 
