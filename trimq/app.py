@@ -153,6 +153,9 @@ class _Monitor(Protocol):
     def stopping(self) -> None:
         """Note that the application takes no more messages."""
 
+    def while_stuck(self) -> AbstractContextManager[None]:
+        """Note, during the block, that an async job was cancelled and may never end."""
+
     def thread_is_lost(self) -> None:
         """Note that a job has timed out, and that its thread may never end."""
 
@@ -541,7 +544,7 @@ class App:
             middleware, hooks = django_wrappers(is_test=is_test)
             middleware, hooks = middleware + self._middleware, hooks + self._hooks
             host = Host(
-                self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit, self._on_stuck
+                self._resources, middleware, hooks, workers, self._call_timed_job, self._on_exit, self._while_stuck
             )
             handlers: dict[str, tuple[CallNext, int]] = {}
             for name, group in self._groups.items():
@@ -751,11 +754,9 @@ class App:
             for topic, handler in group.handlers.items()
         }
 
-    def _on_stuck(self) -> None:
-        """Only the end of the process ends such a job, and only a supervisor can bring that about."""
-        log.error("a job ignores its cancellation and keeps its slot: do not catch BaseException around `await`")
-        if self._monitor is not None and self._on_exit is not None:
-            self._on_exit(SystemExit(1))
+    def _while_stuck(self) -> AbstractContextManager[None]:
+        log.warning("a job goes on after its cancellation: it waits for a thread, is shielded, or has a bare `except:`")
+        return nullcontext() if self._monitor is None else self._monitor.while_stuck()
 
     async def _call_timed_job(self, job: Callable[[], object]) -> object:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""

@@ -117,7 +117,7 @@ def test_a_handler_that_exits_gets_its_worker_replaced(mq, project: Path) -> Non
 
 
 STUBBORN = """
-import anyio
+import anyio, os, sys
 from trimq import RetryPolicy
 from trimq.app import App
 from trimq.tasks import apart
@@ -132,6 +132,12 @@ async def poll() -> None:
             await anyio.sleep(1)
         except:
             pass
+
+@app.task
+async def neighbour() -> None:
+    print("begun", file=sys.stderr)
+    await anyio.sleep(3)
+    print("the neighbour has ended in", os.getpid(), file=sys.stderr)
 """
 
 
@@ -140,12 +146,16 @@ def test_a_job_that_ignores_its_cancellation_gets_its_worker_replaced(mq, projec
     (project / "billing.py").write_text(STUBBORN)
     options = ["-n", mq.namesrv, "--max-jobs", "100", "--loop", backend]
     with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
-        started = (int(line.rpartition(" ")[2][:-2]) for line in process.stderr if line.startswith("trimq: consuming"))
-        first = next(started)
+        first = next(int(line.rpartition(" ")[2][:-2]) for line in process.stderr if "trimq: consuming" in line)
         try:
+            client.send("billing-neighbour", {})
+            assert "begun\n" in process.stderr
             client.send("billing-poll", {})
-            assert any("ignores its cancellation" in line for line in process.stderr)
-            assert next(started) != first
+            expected = {"after its cancellation", "trimq: consuming", "the neighbour has ended"}
+            while expected:
+                line = next(process.stderr)
+                assert "has ended" not in line or line.endswith(f" {first}\n")
+                expected = {each for each in expected if each not in line}
         finally:
             os.kill(first, signal.SIGKILL)  # the supervisor would wait 30 s more
 

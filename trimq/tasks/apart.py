@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio  # noqa: TID251  (a job under asyncio expects asyncio's cancellation)
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
 import anyio
@@ -12,7 +13,7 @@ import sniffio
 __all__ = ["Cleanup", "run_apart"]
 
 STUCK_S: Final = 10.0
-"""How long a job may go on while each of its `await`s is cancelled. One that takes longer catches those in a loop."""
+"""A cancelled job that goes on for this long may never end: it waits for a thread, or catches its cancellations."""
 
 
 class Cleanup(NamedTuple):
@@ -20,7 +21,7 @@ class Cleanup(NamedTuple):
 
     seconds: float
     """The time that asyncio gives it to await its cleanup."""
-    on_stuck: Callable[[], None]
+    while_stuck: Callable[[], AbstractContextManager[None]]
 
 
 class _Attempt:
@@ -117,8 +118,8 @@ async def _wait_for_end(wait: Callable[[], Awaitable[object]], cleanup: Cleanup)
         with anyio.move_on_after(STUCK_S) as patience:
             await wait()
         if patience.cancelled_caught:
-            cleanup.on_stuck()
-            await wait()
+            with cleanup.while_stuck():
+                await wait()
 
 
 async def _run_in_asyncio(attempt: _Attempt, cleanup: Cleanup) -> None:

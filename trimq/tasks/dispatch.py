@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -79,8 +80,8 @@ class Host:
     call_timed_job: _InThread
     on_exit: Callable[[SystemExit], None] | None
     """Stops the application, if it has the process to itself."""
-    on_stuck: Callable[[], None]
-    """Called for an async job that goes on after its cancellation."""
+    while_stuck: Callable[[], AbstractContextManager[None]]
+    """Open while an async job goes on long after its cancellation."""
 
 
 def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, host: Host) -> CallNext:
@@ -96,7 +97,7 @@ def dispatcher(group: Group, readers: Mapping[str, ArgumentReader], run: Run, ho
     in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
     if limit_s:
         in_thread = host.call_timed_job
-    cleanup = Cleanup(min(limit_s or inf, CLOSE_GRACE_S), host.on_stuck) if is_task else None
+    cleanup = Cleanup(min(limit_s or inf, CLOSE_GRACE_S), host.while_stuck) if is_task else None
 
     async def call_handler(message: Received) -> object:
         topic = _declared_topic(group, message)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import count, cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
@@ -72,6 +72,8 @@ class Report(msgspec.Struct):
     """How long one of its handlers may take. That long it may also block the event loop."""
     is_overdue: bool = False
     """Whether a handler has called `sys.exit`, and the shutdown timeout has passed."""
+    stuck: int = 0
+    """The running jobs that have timed out and may never end, so that nothing waits for them."""
 
     @property
     def leaves_for(self) -> str:
@@ -80,7 +82,7 @@ class Report(msgspec.Struct):
 
     @property
     def is_busy(self) -> bool:
-        return self.is_settling or any(jobs.running for jobs in self.groups.values())
+        return self.is_settling or sum(jobs.running for jobs in self.groups.values()) > self.stuck
 
     @property
     def is_done(self) -> bool:
@@ -158,6 +160,17 @@ class Reporter:
     def stopping(self) -> None:
         self.report.is_stopping = True
         self.write()
+
+    @contextmanager
+    def while_stuck(self) -> Iterator[None]:
+        """Such a job is like a lost thread, unless a shutdown has cancelled it: that waits for threads too."""
+        has_timed_out = not self.report.is_stopping
+        self._has_lost_thread |= has_timed_out
+        self.report.stuck += has_timed_out
+        try:
+            yield
+        finally:
+            self.report.stuck -= has_timed_out
 
     def thread_is_lost(self) -> None:
         self._has_lost_thread = True
