@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -167,7 +168,8 @@ def open_service(app: App, namesrv: str, *, outbox: str | Path | Connection | No
     """
     # The relay has its own connection, so it would get past pytest-django's guard and empty the real database's outbox.
     if (connect := getattr(outbox, "ensure_connection", None)) is not None:
-        connect()
+        with suppress(import_module("django.core.exceptions").SynchronousOnlyOperation):  # raised after that guard
+            connect()
     if getattr(outbox, "in_atomic_block", False):
         raise BadRequest(
             "the test runs in a transaction, whose rows neither the relay nor a job can see",
