@@ -3,7 +3,8 @@
 A push consumer specifies no invisible time. Its messages are leased for one minute, and the lease is renewed until the
 client closes its telemetry stream or its connection, and only while its heartbeats keep it in its consumer group, or
 it answers pings: when its route changes, a client may send its heartbeats to another replica. A slow handler thus keeps
-its message, and the messages of a dead or frozen client are redelivered a minute after that.
+its message, and the messages of a dead or frozen client are redelivered a minute after that. gRPC's own threads answer
+pings, so a client whose interpreter hangs counts as one with slow handlers.
 
 Every handle of a delivery stays valid until the delivery ends, so the client can settle a renewed message through any
 replica. Below feature level 7 the leader may be of an earlier release, whose renewals replace the handle. For that case

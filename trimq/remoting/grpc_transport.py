@@ -80,6 +80,7 @@ CALL_WINDOW_BYTES: Final = MIB
 CONNECTION_WINDOW_BYTES: Final = 8 * MIB
 """The flow-control windows for incoming data, per call and per connection."""
 
+_SHUTDOWN_PING: Final = b"shutdown"
 _CONFIGURATION: Final = ngh2.Configuration(
     auto_window_update=False,
     max_inbound_header_list_size=HEADERS_MAX_BYTES,
@@ -425,7 +426,8 @@ class GrpcConnection:
                 else:
                     self._forget(call, delivered=False)
             case ngh2.PingAcknowledged():
-                self._shutdown_acked, self.pinged_at = self.draining, trio.current_time()
+                self._shutdown_acked |= event.opaque_data == _SHUTDOWN_PING
+                self.pinged_at = trio.current_time()
             case ngh2.ConnectionClosed():
                 self._ended = True
                 if event.error_code:
@@ -682,7 +684,8 @@ class GrpcConnection:
             return
         with suppress(ngh2.NGH2Error):  # the client violated the protocol, and gets that error instead
             self._http.send_shutdown_notice()
-        self.ping()
+            self._http.ping(_SHUTDOWN_PING)
+            self._flush_output()
         for call in [each for each in self._calls.values() if not each.over]:
             self._notify(self._service.on_leave, call)
 
