@@ -104,7 +104,7 @@ class Consuming:
         departures = Departures(replicator.forwarder, trio.current_time, INHERIT_S)
         self.members = members = add(GroupMembers(config, state, admission, replicator, clients, departures))
         admission.leader_term.on_flush.append(members.log_sets)
-        self._other_filters = add(OtherFilters(admission, clients, members, context.counters))
+        self._other_filters = add(OtherFilters(admission, clients, members))
         notices = PrefetchNotices(state, clients, subscriptions)
         state.on_group_put.append(notices.group_put)
         state.on_topics.append(notices.topics_changed)

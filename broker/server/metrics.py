@@ -63,7 +63,6 @@ class Counters:
     extension_failures: int = 0
     trimmed_messages: int = 0
     expired_messages: int = 0
-    skipped_by_other_filter: int = 0
     compactions: int = 0
     compaction_bytes: int = 0
     compaction_refusals: int = 0
@@ -218,7 +217,6 @@ _EXPORTED: Final = {
     "extension_failures": "Extension calls that failed, which also refuses the request.",
     "trimmed_messages": "Messages deleted by the limits of their topic, or purged.",
     "expired_messages": "Times that a read skipped a message whose time to live had expired.",
-    "skipped_by_other_filter": "Messages that a consumer skipped although another member of its group subscribed.",
     "compactions": "Compaction passes over a queue.",
     "compaction_bytes": "Bytes of messages that compaction kept and rewrote.",
     "compaction_refusals": "Sends rejected as busy because compaction was lagging.",

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from tests.broker.pop_user import PopUser
 from tests.broker.support import User, messages, open_local, open_user
 from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import Setup
@@ -73,13 +74,30 @@ async def test_a_running_member_may_ask_for_the_end(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_what_another_members_filter_accepts_is_counted_once(autojump_clock):
+async def test_a_pull_ends_before_another_members_message_until_that_has_left(autojump_clock):
+    async def pull(offset):
+        response = await user.pull("T", 0, offset, own=False)
+        return [each.body for each in messages(response)], int(response.ext["nextBeginOffset"])
+
+    async with open_local() as (replica, user, world):
+        await user.heartbeat("c1", "g", {"T": "A"})
+        async with open_user(world, replica.address) as other:
+            await other.heartbeat("c2", "g", {"T": "A || B"})
+            for tag in "ACBA":
+                await user.send("T", tag.encode(), props={"TAGS": tag})
+            assert await pull(0) == ([b"A"], 2)
+            assert await pull(2) == ([], 2)
+        await trio.sleep(10)
+        assert await pull(2) == ([b"A"], 4)
+
+
+@pytest.mark.trio
+async def test_a_pop_leaves_another_members_message_to_it(autojump_clock):
     async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
         await user.heartbeat("c1", "g", {"T": "A"})
-        await other.heartbeat("c2", "g", {"T": "A || B"})
+        await other.heartbeat("c2", "g", {"T": "B"})
         for tag in "ABCBA":
             await user.send("T", tag.encode(), props={"TAGS": tag})
-        for _ in range(2):
-            assert [each.body for each in messages(await user.pull("T", 0, 0, own=False))] == [b"A", b"A"]
-        response = await user.request(RequestCode.GET_CONSUMER_CONNECTION_LIST, {"consumerGroup": "g"})
-        assert "members have skipped 2 messages of T that other members subscribed to" in response.remark
+        for member, tag, count in (user, "A", 1), (user, "A", 0), (other, "B", 2), (user, "A", 1):
+            popped = await PopUser(member, "g", "T").pop(exp=tag, exp_type="TAG")
+            assert [each.body for each in popped] == [tag.encode()] * count

@@ -220,7 +220,6 @@ class GroupMembers(Component):
         clients: ClientTable,
         departures: Departures,
     ) -> None:
-        self.other_warnings: Callable[[str], list[str]] = lambda _group: []
         self._config = config
         self._state = state
         self._admission = admission
@@ -429,15 +428,11 @@ class GroupMembers(Component):
         ]
         found = self._clients.consumer_group(group)
         ids = {each for each in self._doubled if len(found.with_id(each)) > 1} if found is not None else set()
-        return (
-            declared
-            + self.other_warnings(group)
-            + [
-                f"client id {each} is used by several clients, so they read the same queues and other queues have no "
-                "consumer"
-                for each in sorted(ids)
-            ]
-        )
+        return declared + [
+            f"client id {each} is used by several clients, so they read the same queues and other queues have no "
+            "consumer"
+            for each in sorted(ids)
+        ]
 
     def check_duplicate_ids(self) -> None:
         """Log a warning for each newly duplicated client id. Called periodically."""

@@ -1,14 +1,13 @@
 """Messages that one member's filter drops, and that of another live member accepts, as in a rolling deployment.
 
-A read for one of trimq's consumers ends before such a message. Its queue goes on when the other member takes it, or has
-left. RocketMQ's consumers skip it, as they do on Apache's brokers, and it is counted.
+A read ends before such a message, where Apache's brokers skip it. Its queue goes on when the other member takes it, or
+has left.
 
 The leader logs filters that differ, so that they also count at a replica which a member has not reached yet.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,7 +25,6 @@ from broker.slices import Sliced
 from broker.store.pulls import Found
 from trimq.message.record import RecordHead, iter_records
 from trimq.message.tags import TagFilter
-from trimq.plural import plural
 
 if TYPE_CHECKING:
     from broker.consuming.members.groups import GroupMembers
@@ -34,16 +32,11 @@ if TYPE_CHECKING:
     from broker.metadata.clients import ClientTable
     from broker.metadata.subscriptions import Subscription
     from broker.metadata.tables import Tables
-    from broker.server.metrics import Counters
     from trimq.remoting.server import ReplyTo
 
 __all__ = ["Claim", "Contest", "OtherFilters", "filters_of"]
 
-log = logging.getLogger(__name__)
-
 LOG_EVERY_S: Final = 1.0
-REPORTED_S: Final = 3_600.0
-"""For how long `warnings` mentions skipped messages. Nothing tells the broker that an operator has seen them."""
 
 
 def filters_of(tables: Tables, gid: int, topic: str, subscription: Subscription, cache: FilterCache) -> list[Selection]:
@@ -68,37 +61,26 @@ class Claim(Enum):
     STOP = auto()
 
 
-@dataclass(slots=True)
-class _Loss:
-    """The messages that one consumer group has skipped in one topic."""
-
-    ends: dict[int, int]
-    """By queue key, the offset after the last one, because a read may be repeated."""
-    count: int = 0
-    last_at: float = 0.0
-
-
 class OtherFilters(Component):
     """Compares a read's filter with those of the group's other members."""
 
-    def __init__(self, admission: Admission, clients: ClientTable, members: GroupMembers, counters: Counters) -> None:
+    def __init__(self, admission: Admission, clients: ClientTable, members: GroupMembers) -> None:
         self._admission = admission
         self._clients = clients
         self._members = members
-        self._counters = counters
         self._filters = FilterCache()
-        self._losses: dict[str, dict[str, _Loss]] = {}
-        members.other_warnings = self.warnings
 
-    def contest(self, group: str, topic: str, link: ReplyTo, own: Selection, *, waits: bool = False) -> Contest | None:
+    def contest(self, group: str, topic: str, own: Selection, *, puller: ReplyTo | None = None) -> Contest | None:
         """Return None unless the group's members share messages, and some accept what this read's filter drops.
 
-        `waits` means that the request shows itself to be from a member of trimq's, as a forwarded one has to.
+        Every pop finishes what it skips. A `puller` does so only if it is a member, and not a tool that looks.
         """
-        if own is ALL or not (in_use := self._in_use(group, topic)) or not (waits or self._is_member(group, link)):
+        if own is ALL or not (in_use := self._in_use(group, topic)):
+            return None
+        if puller is not None and not self._is_member(group, puller):
             return None
         others = _compiled((each for each in in_use if each.expression != own.expression), self._filters)
-        return Contest(self, group, topic, own, others, waits or client_of(link) is not None) if others else None
+        return Contest(own, others) if others else None
 
     def _is_member(self, group: str, link: ReplyTo) -> bool:
         """After a reconnection, a member of trimq's may read before its heartbeat has arrived."""
@@ -156,47 +138,13 @@ class OtherFilters(Component):
         if in_use != (tables.rows.get(MEMBER_FILTERS, place) or ()):
             self._admission.put_ops([MEMBER_FILTERS.put(place, in_use) if in_use else MEMBER_FILTERS.delete(place)])
 
-    def note_skipped(self, group: str, topic: str, key: int, offset: int) -> None:
-        self._forget_old()
-        loss = self._losses.setdefault(group, {}).setdefault(topic, _Loss({}))
-        if offset < loss.ends.get(key, 0):
-            return
-        if not loss.count:
-            log.warning(
-                "a consumer skips messages that another member of its group subscribes to: reset the group to get them",
-                extra={"group": group, "topic": topic},
-            )
-        loss.ends[key] = offset + 1
-        loss.count += 1
-        loss.last_at = trio.current_time()
-        self._counters.skipped_by_other_filter += 1
-
-    def warnings(self, group: str) -> list[str]:
-        """Return a sentence for each topic in which the group has recently lost messages."""
-        self._forget_old()
-        return [
-            f"members have skipped {plural(loss.count, 'message')} of {topic} that other members subscribed to"
-            for topic, loss in sorted(self._losses.get(group, {}).items())
-        ]
-
-    def _forget_old(self) -> None:
-        since = trio.current_time() - REPORTED_S
-        for group, losses in list(self._losses.items()):
-            if all(loss.last_at < since for loss in losses.values()):
-                del self._losses[group]
-
 
 @dataclass(frozen=True, slots=True)
 class Contest:
     """The filters that decide about the messages of one read."""
 
-    owner: OtherFilters
-    group: str
-    topic: str
     own: Selection
     others: Sequence[Selection]
-    waits: bool
-    """Whether the reader stops before another member's message, instead of skipping it."""
 
     @property
     def union(self) -> TagFilter:
@@ -207,20 +155,16 @@ class Contest:
         tags = tuple(sorted({tag for each in filters if isinstance(each, TagFilter) for tag in each.tags}))
         return TagFilter(" || ".join(tags), tags, frozenset(code for each in filters for code in each.codes or ()))
 
-    def claim(self, key: int, head: RecordHead) -> Claim:
+    def claim(self, head: RecordHead) -> Claim:
         if accepts(self.own, head.properties):
             return Claim.TAKE
-        if any(accepts(other, head.properties) for other in self.others):
-            if self.waits:
-                return Claim.STOP
-            self.owner.note_skipped(self.group, self.topic, key, head.queue_offset)
-        return Claim.SKIP
+        return Claim.STOP if any(accepts(other, head.properties) for other in self.others) else Claim.SKIP
 
-    def share(self, key: int, found: Found) -> tuple[Found, bool]:
+    def share(self, found: Found) -> tuple[Found, bool]:
         """Return the reader's part of what `union` has found, and whether it ends before another member's message."""
         data, taken = b"".join(found.parts), list[bytes]()
         for head in iter_records(data):
-            claim = self.claim(key, head)
+            claim = self.claim(head)
             if claim is Claim.STOP:
                 return Found(head.queue_offset, len(taken), taken), True
             if claim is Claim.TAKE:

@@ -85,8 +85,7 @@ class PopProcessor(Component):
         wait.invisible_ms, wait.init = header.invisible_time, header.init_mode
         wait.expanded_max = header.expanded_max
         wait.own_retries = _numbers(header.own_retries)
-        wait.is_trimq = bool(header.reports_starts)  # only they send it
-        wait.reports_starts, wait.poller = wait.is_trimq and self._cursors.has_states, header.poller
+        wait.reports_starts, wait.poller = bool(header.reports_starts) and self._cursors.has_states, header.poller
         check_wait(self._admission.view, wait)
         check_permissions(self._config, self._admission.view, wait.subscription)  # a refused pop does not subscribe
         mode: ConsumeMode = "ordered" if wait.ordered or wait.by_key else "pop"

@@ -187,7 +187,7 @@ class PopSelector(Component):
         if wait.active and not wait.query_only:
             self._subscriptions.check_unbound(wait.group)
         self._adopt_retries(wait)
-        wait.contest = self._other_filters.contest(wait.group, wait.topic, wait.reply, wait.filter, waits=wait.is_trimq)
+        wait.contest = self._other_filters.contest(wait.group, wait.topic, wait.filter)
         try:
             return self._gather(wait)
         except StartUnknown as missing:
@@ -425,7 +425,7 @@ class PopSelector(Component):
                     continue
                 if part.returned and not part.wants(head.queue_offset):
                     continue
-                if contest is not None and (claim := contest.claim(part.key, head)) is not Claim.TAKE:
+                if contest is not None and (claim := contest.claim(head)) is not Claim.TAKE:
                     if claim is Claim.SKIP:
                         continue
                     part.next, part.is_stopped = head.queue_offset, True

@@ -75,8 +75,6 @@ class PopWait(HeldRequest):
     """The limit on the response's decompressed size, or -1 to count compressed bodies at their stored size."""
     reports_starts: bool = False
     """Whether the consumer reports when a timeout is to use an attempt, and the log can store that."""
-    is_trimq: bool = False
-    """Whether it is from one of trimq's consumers. The connection does not tell if the pop was forwarded."""
     poller: str = ""
     """The id by which the consumer can cancel the request."""
     query_only: bool = False

@@ -423,7 +423,7 @@ class PullProcessor(Component):
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
             return
-        pull.contest = self._other_filters.contest(pull.group, pull.topic, pull.reply, pull.filter)
+        pull.contest = self._other_filters.contest(pull.group, pull.topic, pull.filter, puller=pull.reply)
         if pull.contest is not None and pull.is_stopped:
             self._wait_for_other_member(pull, may_hold)
             return
@@ -532,7 +532,7 @@ class PullProcessor(Component):
     def _found(self, pull: HeldPull, found: Found, may_hold: bool) -> None:
         pull.is_stopped = False
         if pull.contest is not None:
-            found, pull.is_stopped = pull.contest.share(pull.key, found)
+            found, pull.is_stopped = pull.contest.share(found)
         pull.scanned = found.next_offset
         pull.pay_for_scan(found)
         self._commits.given(pull, found)
