@@ -236,6 +236,7 @@ def test_a_strict_topic_is_restored_to_brokers_without_strict_order(tmp_path, mo
 STRICT_CHANGES = {
     "update_topic": lambda admin, **force: admin.update_topic("t", queues=3, **force),
     "extend_topic": lambda admin, **force: admin.extend_topic("t", **force),
+    "drain": lambda admin, **force: admin.drain_replica_group(A, wait_s=0, **force),
     "create_topic": lambda admin: admin.create_topic("t", queues=3),
     "topic create --broker": lambda admin: new_topic(admin, "t", 2, {}, broker=B),
 }
@@ -244,7 +245,10 @@ STRICT_CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "remedy"),
-    [*((each, "wait") for each in STRICT_CHANGES), ("update_topic", "force"), ("extend_topic", "force")],
+    [
+        *((each, "wait") for each in STRICT_CHANGES),
+        *((each, "force") for each in ("update_topic", "extend_topic", "drain")),
+    ],
 )
 def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(change, remedy):
     async def scenario(cluster):

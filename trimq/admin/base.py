@@ -9,6 +9,7 @@ import anyio
 from msgspec.structs import replace
 
 from trimq.admin.session import POLL_S, Session, leaders, optional, skips_failures
+from trimq.admin.strict_order import check_keys_may_move
 from trimq.client.connection import Instance, refusal
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, group_is_down
@@ -151,3 +152,6 @@ class AdminBase:
         """Return the replica groups that host a topic. Raises `NoRoute` if one is down."""
         await self._routed.require_all(topic=topic)
         return [group.name for group in (await self._instance.routes.whole(topic)).groups]
+
+    async def _check_keys_may_move(self, topic: str, shares: Mapping[str, int]) -> None:
+        await check_keys_may_move(self._instance, self._routed, topic, shares)

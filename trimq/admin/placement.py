@@ -313,6 +313,14 @@ class Drain:
         ]
         return replace(self, logical=logical, plain=plain)
 
+    @property
+    def strict_topics(self) -> list[str]:
+        """The topics with strict order whose keys `close` would move."""
+        movable = (each for each in self.plain if each.attributes.get(CLEANUP_POLICY) != COMPACTION)
+        return [
+            each.topicName for each in movable if each.perm & PERM_WRITE and each.attributes.get(STRICT_ORDER) == "true"
+        ]
+
     async def close(self, *, preview: bool, handed_over: Callable[[list[str]], None] = lambda _: None) -> list[str]:
         """Redirect new messages to the other replica groups, and return a description of each step.
 
@@ -352,8 +360,8 @@ class Drain:
             if is_open:
                 perms[self.group] = config.perm & ~PERM_WRITE
                 steps.append(f"{name}: becomes read-only in {self.group}")
-                if config.attributes.get(STRICT_ORDER) == "true":
-                    steps[-1] += ", and its keys move: to keep their order, stop its senders until it is consumed"
+                if name in self.strict_topics:
+                    steps[-1] += ", and its keys move: first stop its senders, and wait until it is consumed"
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"

@@ -374,15 +374,19 @@ class BrokerAdmin(AdminBase):
         *,
         wait_s: float = 600.0,
         preview: bool = False,
+        force: bool = False,
         on_step: Callable[[str], None] = lambda _: None,
         on_wait: Callable[[list[str]], None] = lambda _: None,
     ) -> Drained:
         """Send a replica group's new messages to the others, or to those in `to`, and wait until it is consumed.
 
         It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
-        each step before the wait, and `on_wait` what is left during it.
+        each step before the wait, and `on_wait` what is left during it. The keys of a topic with strict order move only
+        when all its messages are finished, or with `force`.
         """
         work = await Drain.of(self.session, name, to)
+        for topic in () if preview or force else work.strict_topics:
+            await self._check_keys_may_move(topic, {name: 0})
         catalog: list[str] = []
         steps = await work.close(preview=preview, handed_over=catalog.extend)
         for step in steps + catalog:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
+from trimq.admin.session import Session
+from trimq.admin.topic_requests import readers_of
 from trimq.client.connection import Instance
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, group_is_down
@@ -12,9 +14,7 @@ from trimq.message.keys import STRICT_FLAG
 __all__ = ["check_keys_may_move"]
 
 
-async def check_keys_may_move(
-    instance: Instance, topic: str, shares: Mapping[str, int], readers: Callable[[str], Awaitable[list[str]]]
-) -> None:
+async def check_keys_may_move(instance: Instance, session: Session, topic: str, shares: Mapping[str, int]) -> None:
     """Raise `BadRequest` if these numbers of queues, by replica group, would move keys that have unfinished messages.
 
     Raises `NoRoute` if that depends on a replica group that is down.
@@ -25,12 +25,13 @@ async def check_keys_may_move(
     if route.down:
         raise group_is_down(*route.down)
     await instance.routes.refresh(topic)
-    api, groups = BrokerApi(instance), await readers(topic)
+    api = BrokerApi(instance)
+    groups = {group for holder in route.groups for group in await readers_of(session, topic, holder.name)}
     for queue in route.read_queues:
         first, end = await api.first_offset(queue), await api.end_offset(queue)
         offsets = [await api.committed(group, queue) or 0 for group in groups]
         if max(first, min(offsets, default=0)) < end:
             raise BadRequest(
                 f"topic {topic} keeps strict order and has unfinished messages, which other queues would reorder",
-                advice="stop its senders and wait until its consumers have finished, or force an update or extension",
+                advice="stop its senders and wait until its consumers have finished, or force the change",
             )

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
 from trimq.admin.session import Changes, Outcome, Session, all_groups, in_parallel, leader_of, leaders, optional, strict
-from trimq.admin.strict_order import check_keys_may_move
 from trimq.admin.topic_requests import (
     READ_WRITE,
     counted,
@@ -299,9 +298,6 @@ class TopicAdmin(AdminBase):
                 if response.ext.get("isNew") == "1":  # it has no keys yet, so a group that is just joining may have it
                     ext = {**ext, "groups": ",".join(chosen)}
         return Topic(name, dict.fromkeys(chosen, queues))
-
-    async def _check_keys_may_move(self, name: str, shares: Mapping[str, int]) -> None:
-        await check_keys_may_move(self._instance, name, shares, self.topic_readers)
 
     async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
         """Raise `BadRequest` if the topic has another kind in these replica groups, which may keep no directory."""

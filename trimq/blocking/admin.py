@@ -898,6 +898,7 @@ class Admin:
         *,
         wait_s: float = 600.0,
         preview: bool = False,
+        force: bool = False,
         on_step: Callable[[str], None] = lambda _: None,
         on_wait: Callable[[list[str]], None] = lambda _: None,
         timeout: float | None = None,
@@ -905,7 +906,8 @@ class Admin:
         """Send a replica group's new messages to the others, or to those in `to`, and wait until it is consumed.
 
         It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
-        each step before the wait, and `on_wait` what is left during it.
+        each step before the wait, and `on_wait` what is left during it. The keys of a topic with strict order move only
+        when all its messages are finished, or with `force`.
         """
         return self._portal.call(
             partial(
@@ -914,6 +916,7 @@ class Admin:
                 to,
                 wait_s=wait_s,
                 preview=preview,
+                force=force,
                 on_step=on_step,
                 on_wait=on_wait,
             ),

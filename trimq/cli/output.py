@@ -36,6 +36,7 @@ __all__ = [
     "fail",
     "is_interactive",
     "json_option",
+    "move_keys_option",
     "namesrv_option",
     "print_fields",
     "print_json",
@@ -54,6 +55,9 @@ T = TypeVar("T")
 
 json_option: Callable[[Any], Any] = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 yes_option: Callable[[Any], Any] = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+move_keys_option: Callable[[Any], Any] = click.option(
+    "--force", is_flag=True, help="Move the keys of a strict topic although messages are unfinished."
+)
 
 INTERRUPTED = 130
 CLIPPED_MIN = 16

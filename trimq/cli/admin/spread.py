@@ -8,7 +8,7 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.cli.admin.common import cluster_option, with_admin
-from trimq.cli.output import json_option, namesrv_option
+from trimq.cli.output import json_option, move_keys_option, namesrv_option
 from trimq.cli.shared import broker
 from trimq.cli.shared import topics as shared
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
@@ -82,17 +82,20 @@ async def move(admin: Admin, name: str, queue: int, to: str, yes: bool, as_json:
     show_default=True,
     help="Seconds to wait for consumers to catch up.",
 )
+@move_keys_option
 @_yes
 @json_option
 @with_admin
-async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
+async def drain(
+    admin: Admin, group: str, to: Sequence[str], wait: float, force: bool, yes: bool, as_json: bool
+) -> None:
     """Drain a replica group so that it can be removed.
 
     New messages go to the other replica groups. Once every consumer group has consumed this group's messages, logical
     queues release them, and they cannot be read again. Exits with status 1 if the drain is incomplete. Run it again to
     continue.
     """
-    await broker.drain(admin, group, to, wait, yes, as_json)
+    await broker.drain(admin, group, to, wait, force, yes, as_json)
 
 
 @click.command("remove")

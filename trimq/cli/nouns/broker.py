@@ -14,7 +14,16 @@ from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import report_change, with_admin
 from trimq.cli.nouns.common import broker_option, call, common_options, confirm_on_cluster, confirm_plan, dry_run_option
 from trimq.cli.nouns.directory import directory_option, update_targets
-from trimq.cli.output import echo, fail, json_option, print_fields, print_json, print_table, yes_option
+from trimq.cli.output import (
+    echo,
+    fail,
+    json_option,
+    move_keys_option,
+    print_fields,
+    print_json,
+    print_table,
+    yes_option,
+)
 from trimq.cli.shared import broker as shared
 from trimq.cli.shared import diverged
 from trimq.cli.stores import recover
@@ -380,10 +389,13 @@ def _update_targets(namesrv: str, directory: Path, *, added: Sequence[str] = (),
     metavar="SECONDS",
     help="How long to wait for consumers to catch up.  [default: 600]",
 )
+@move_keys_option
 @dry_run_option
 @yes_option
 @common_options
-def drain(group: str, to: tuple[str, ...], wait: float, dry_run: bool, yes: bool, namesrv: str, as_json: bool) -> None:
+def drain(
+    group: str, to: tuple[str, ...], wait: float, force: bool, dry_run: bool, yes: bool, namesrv: str, as_json: bool
+) -> None:
     """Drain a replica group so that it can be deleted.
 
     New messages go to the other replica groups. Once every consumer group has consumed this group's messages, logical
@@ -392,7 +404,7 @@ def drain(group: str, to: tuple[str, ...], wait: float, dry_run: bool, yes: bool
     loss = "Once they are consumed, the messages of its logical queues cannot be read again."
     confirm_plan(
         namesrv,
-        lambda admin, apply: shared.drain(admin, group, to, wait, apply, as_json),
+        lambda admin, apply: shared.drain(admin, group, to, wait, force, apply, as_json),
         f"Drain {group}",
         loss,
         yes=yes,

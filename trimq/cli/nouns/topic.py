@@ -21,7 +21,17 @@ from trimq.cli.nouns.common import (
     restriction,
     visible,
 )
-from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
+from trimq.cli.output import (
+    echo,
+    fail,
+    move_keys_option,
+    print_fields,
+    print_json,
+    print_table,
+    queue_label,
+    read_time,
+    yes_option,
+)
 from trimq.cli.shared import topics as shared
 from trimq.errors import BadRequest
 from trimq.message.permissions import PERM_READ_WRITE
@@ -45,8 +55,6 @@ _age: Callable[[Any], Any] = click.option(
 _queue_size: Callable[[Any], Any] = click.option(
     "--queue-size", metavar="SIZE", help="Delete the oldest messages of a queue that exceeds this size, such as 500MiB."
 )
-
-_force = click.option("--force", is_flag=True, help="Move the keys of a strict topic although messages are unfinished.")
 
 
 @click.group("topic", cls=OrderedGroup)
@@ -205,7 +213,7 @@ def create(
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
 @click.option("--idempotency-window", metavar="DURATION", help="Remember idempotency keys for this long, up to 1d.")
 @click.option("--strict-order", type=click.Choice(["on", "off"]), help="Keep keys in their queues through any outage.")
-@_force
+@move_keys_option
 @broker_option
 @common_options
 def update(
@@ -256,7 +264,7 @@ def update(
 @click.option(
     "--to", multiple=True, metavar="BROKER", help="Replica group. Repeatable.  [default: all that are not drained]"
 )
-@_force
+@move_keys_option
 @common_options
 def extend(topic: str, to: tuple[str, ...], force: bool, namesrv: str, as_json: bool) -> None:
     """Add a topic to more replica groups, with the same settings.

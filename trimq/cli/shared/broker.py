@@ -163,7 +163,9 @@ def print_transfer(group: str, leader: str | None, as_json: bool) -> None:
         echo(f"{group}: leadership transferred" + (f" to {leader}" if leader else ""))
 
 
-async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
+async def drain(
+    admin: Admin, group: str, to: Sequence[str], wait: float, force: bool, yes: bool, as_json: bool
+) -> None:
     """Drain a replica group, or without `yes` only show the steps."""
     import trio
 
@@ -177,7 +179,9 @@ async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: b
 
     began = trio.current_time()
     show = (lambda _: None) if as_json else echo
-    done = await admin.drain_replica_group(group, to, wait_s=wait, preview=not yes, on_step=show, on_wait=notify)
+    done = await admin.drain_replica_group(
+        group, to, wait_s=wait, preview=not yes, force=force, on_step=show, on_wait=notify
+    )
     left = done.left
     if as_json:
         print_json({"group": group, **asdict(done), "drained": yes and not left})
