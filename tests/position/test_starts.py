@@ -37,3 +37,14 @@ def test_a_group_gets_its_lag(is_cloned, first, source, then):
         assert (await mq.admin.lag(group)).messages == 0
 
     scenario()
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_group_that_a_topic_is_kept_for_starts_at_its_first_message(mode):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.update_topic("t", attributes="+reserve.until.done=true,+reserve.for.group=g")
+        await send(mq, "before")
+        assert len(await drain(mq, mode, start=Start.LAST)) == 8
+
+    scenario()

@@ -1,12 +1,15 @@
 """Where a consumer group starts in a queue in which it has no offset.
 
 Pops, offset queries, lag, resets, clones, drains and retention all ask `Starts.known`, so a group gets what its lag has
-counted. The answer rests on the stored subscription. The offset 0 stands for the oldest retained message.
+counted. The answer rests on the stored subscription, unless the topic is kept for that group. The offset 0 stands for
+the oldest retained message.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP
 
 if TYPE_CHECKING:
     from broker.consuming.subscriptions.registry import SubscriptionRegistry
@@ -40,6 +43,8 @@ class Starts:
 
         A consumer that `takes_young` has already chosen to read a young queue from its first message.
         """
+        if queue.topic.attributes.get(KEEP_FOR_GROUP) == group:
+            return 0
         subscription = self._subscriptions.tracked(group, queue.topic)
         start = None if subscription is None else subscription.start_of(queue.number)
         if subscription is not None and start is not None:
