@@ -15,7 +15,7 @@ import pytest
 import trimq
 from trimq import Message, blocking
 from trimq.app import HandlerOptions
-from trimq.client.bodies import check_decodable, decoder
+from trimq.client.bodies import check_decodable, decoder, encode
 from trimq.client.model import MessageFields
 from trimq.client.options import ConnectOptions, PopOptions, ProducerOptions, PushOptions, SendingOptions
 from trimq.errors import BadRequest
@@ -198,3 +198,22 @@ def test_a_pydantic_dataclass_is_written_by_name_and_also_read_by_alias() -> Non
 def test_an_invalid_value_under_another_key_does_not_become_the_default(body: object, kind: type) -> None:
     with pytest.raises(trimq.InvalidBody):
         Message.of("t", body).json(kind)
+
+
+@pytest.mark.parametrize(
+    ("field", "config", "is_lost"),
+    [
+        ({"default": 0, "validation_alias": "cents"}, {}, True),
+        ({"default": 0, "validation_alias": pydantic.AliasPath("money", "cents")}, {}, True),
+        ({"default": 0, "validation_alias": "cents"}, {"populate_by_name": True}, False),
+        ({"default": 0, "validation_alias": "cents", "serialization_alias": "amount"}, {}, False),
+        ({"default": 0, "alias": "cents"}, {}, False),
+    ],
+)
+def test_the_sender_warns_once_of_a_field_that_would_arrive_with_its_default(field, config, is_lost, caplog):
+    line = pydantic.create_model("Line", __config__=config, price=(int, pydantic.Field(**field)))
+    kind = pydantic.create_model("Bill", lines=(list[line], ...))
+    sent = kind(lines=[line().model_copy(update={"price": 7})])
+    for _ in range(2):
+        assert decoder(kind)(encode(sent)[0]).lines[0].price == (0 if is_lost else 7)
+    assert [record.fields for record in caplog.records] == ["Line.price"] * is_lost

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 from msgspec import Raw
 
-__all__ = ["exchanges_keys", "has_write_only_keys", "validates_raw_input", "with_readable_keys"]
+__all__ = ["exchanges_keys", "has_write_only_keys", "unreadable_fields", "validates_raw_input", "with_readable_keys"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class _Field:
     allows_extra: bool = True
     """Whether the written key may stay, for a validator that reads it."""
     in_dataclass: bool = False
+    is_lost: bool = False
+    """Whether its own class ignores the written key, and silently takes the default."""
 
 
 def has_write_only_keys(kind: Any, *, by_name: bool = False) -> bool:
@@ -41,6 +43,12 @@ def has_write_only_keys(kind: Any, *, by_name: bool = False) -> bool:
     if by_name and any(field.in_dataclass and field.name != field.read for field in fields):
         return True
     return any(field.written != field.read for field in fields)
+
+
+def unreadable_fields(kind: Any) -> list[str]:
+    """Return the fields, at any depth, that arrive with their defaults if a type reads its own JSON."""
+    parts = _parts(kind, _fields)
+    return [f"{part.__name__}.{field.name}" for part in parts for field in _fields(part) if field.is_lost]
 
 
 def validates_raw_input(kind: Any) -> bool:
@@ -208,4 +216,6 @@ def _pydantic_fields(kind: Any, infos: Mapping[str, Any]) -> Iterator[_Field]:
         written = info.serialization_alias or name
         # A field without a serialization alias could never be read from its own JSON. Its name may be a foreign key.
         read = accepted[0] if accepted and written not in accepted and written != name else written
-        yield _Field(name, written, read, info.annotation, config.get("extra") in (None, "ignore"), is_dataclass(kind))
+        allows_extra = config.get("extra") in (None, "ignore")
+        is_lost = read not in accepted and not (info.is_required() or info.exclude)
+        yield _Field(name, written, read, info.annotation, allows_extra, is_dataclass(kind), is_lost)

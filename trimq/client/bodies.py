@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -11,11 +12,19 @@ from typing import Any, Final, NewType
 
 import msgspec
 
-from trimq.client.aliases import exchanges_keys, has_write_only_keys, validates_raw_input, with_readable_keys
+from trimq.client.aliases import (
+    exchanges_keys,
+    has_write_only_keys,
+    unreadable_fields,
+    validates_raw_input,
+    with_readable_keys,
+)
 from trimq.client.pydantic_types import has_nested_models, is_pydantic_scalar, pydantic_decoder, scalar_adapter
 from trimq.errors import BadRequest
 
 __all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain", "with_aliases"]
+
+log = logging.getLogger(__name__)
 
 CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
@@ -58,10 +67,21 @@ def _scalar_from_builtin(kind: Any, value: object) -> object:
 def _to_builtin(value: Any) -> object:
     if not _is_pydantic(type(value)):
         return _scalar_to_builtin(value)
+    _warn_of_unreadable(value.__class__)
     try:
         return msgspec.Raw(value.model_dump_json(by_alias=not exchanges_keys(value.__class__)))
     except TypeError:  # the class overrides the method, and decides about aliases itself
         return msgspec.Raw(value.model_dump_json())
+
+
+@lru_cache(maxsize=512)
+def _warn_of_unreadable(kind: Any) -> None:
+    if (fields := unreadable_fields(kind)) and not validates_raw_input(kind):
+        log.warning(
+            "a model that reads its own JSON gets the default of a field with only a validation_alias: "
+            "use alias, or set populate_by_name",
+            extra={"fields": ", ".join(fields)},
+        )
 
 
 def _from_builtin(kind: Any, value: object) -> object:
