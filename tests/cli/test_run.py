@@ -29,6 +29,7 @@ from trimq.app import App, JobFailed
 from trimq.cli.workers import supervisor
 from trimq.cli.workers.pages import PAGES, Status, WorkerStatus, serving
 from trimq.cli.workers.report import Jobs, Report, Reporter, read_report
+from trimq.client.options import PopOptions
 from trimq.platform import resident_bytes
 from trimq.standalone import BrokerThread
 
@@ -477,6 +478,15 @@ def test_a_handler_may_block_for_as_long_as_its_timeout(tmp_path: Path, report, 
         assert worker.poll() is None
         worker.age_s = killed_s
         assert bool(worker.poll()) == bool(killed_s)
+
+
+@pytest.mark.parametrize(
+    ("options", "limit_s"), [({}, 900), ({"invisible": 7200}, 7200), ({"invisible": 7200, "process_s": 40}, 40)]
+)
+def test_without_a_timeout_it_may_block_for_as_long_as_its_lease(tmp_path: Path, options, limit_s) -> None:
+    reporter = Reporter(tmp_path / "report.json", max_jobs=None, max_bytes=None)
+    reporter.watch([SimpleNamespace(_options=PopOptions("t", group="g", **options))])
+    assert reporter.report.longest_timeout_s == limit_s
 
 
 def test_the_health_port_outlasts_resets_and_half_requests(capfd) -> None:

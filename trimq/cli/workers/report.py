@@ -104,10 +104,11 @@ def read_report(path: Path) -> Report | None:
 
 
 def _timeout_s(consumer: PopConsumer | PushConsumer) -> float:
-    """Return the time limit of a consumer's handlers, or the default one if they have none."""
+    """Return the time limit of a consumer's handlers. Without one, they may take as long as a lease lasts."""
     options = consumer._options
     limit_s = options.handler_timeout_s if isinstance(options, PushOptions) else options.process_s
-    return float(DEFAULT_PROCESS_S if limit_s is None or limit_s == math.inf else limit_s)
+    lease_s = 0 if isinstance(options, PushOptions) else options.invisible
+    return float(max(DEFAULT_PROCESS_S, lease_s) if limit_s is None or limit_s == math.inf else limit_s)
 
 
 class Reporter:
