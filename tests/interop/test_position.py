@@ -82,6 +82,7 @@ class Group:
         home.mkdir()
         words = {"namesrv": namesrv, "topic": self.name, "group": self.name, "count": 10**9, "seconds": LIMIT_S}
         arguments = [f"{key}={value}" if self.client.name == CLIENT else value for key, value in words.items()]
+        arguments += ["tags=TagA || TagB"] * (self.client.name == CLIENT)  # as the other programs have
         self.members.append(Program(self.command, home, "push", *arguments))
 
     def got(self) -> list[str]:
@@ -248,3 +249,49 @@ def test_a_push_consumer_keeps_its_place(
     assert not old, f"{len(old)} messages came again from below a commit"
     assert not skipped, f"{len(skipped)} messages were skipped; {group.stuck}"
     assert not group.stuck
+
+
+@pytest.mark.parametrize(
+    "client", [*READERS, *(each for each in GRPC if each.push)], ids=lambda each: each.name + each.version
+)
+def test_a_deployment_that_widens_the_filter_loses_nothing(client: ThirdPartyClient, tmp_path: Path) -> None:
+    """The client is the old member, and trimq's is the new one."""
+    try:
+        group = Group("widened", client, client.command(), tmp_path)
+    except (chromium.Unavailable, java_home.Unavailable) as reason:
+        pytest.skip(str(reason))
+    got: set[str] = set()
+
+    async def take(message: trimq.Received) -> None:
+        got.add(message.text)
+
+    async def deploy(namesrv: str) -> None:
+        async with trimq.connect(namesrv) as mq:
+            await mq.admin.create_topic(group.name, queues=4)
+            consume = mq.pop if client in GRPC else mq.subscribe
+            wider = trimq.Tag("TagA || TagB || TagC")
+            async with consume(group.name, group=group.name, filter=wider) as new, trio.open_nursery() as tasks:
+                await tasks.start(new.run, take)
+                group.join(namesrv)
+                with trio.fail_after(PATIENCE_S):
+                    while not group.got():
+                        await mq.send(group.name, "old", tag="TagA")
+                        await trio.sleep(0.25)
+                for number in range(40):
+                    await mq.send(group.name, str(number), tag="TagC", order_key=str(number))
+                    await mq.send(group.name, "old", tag="TagA", order_key=str(number))
+                await trio.sleep(12)  # the old member commits
+                group.members[0].close()
+                with trio.move_on_after(PATIENCE_S):
+                    while len(got - {"old"}) < 40:  # noqa: ASYNC110
+                        await trio.sleep(0.25)
+                new.stop()
+
+    with cluster_for_clients(tmp_path / "cluster", groups=1) as cluster:
+        try:
+            trio.run(deploy, cluster.namesrv_address)
+        finally:
+            for member in group.members:
+                member.close()
+    assert got - {"old"} == {str(number) for number in range(40)}
+    assert set(group.got()) == {"old"}
