@@ -55,18 +55,28 @@ def has_position(kind):
 # What a handler does
 
 
+@pytest.mark.parametrize("how", ["raises", "retries, then raises", "is late"])
 @for_every_kind()
-async def test_a_failure_is_retried_until_it_is_a_dead_letter(service):
+async def test_a_failure_is_retried_until_it_is_a_dead_letter(service, how):
     async def work(number, message):
-        if number == 0:
+        if number == 0 and how == "is late":
+            await trio.sleep(14)
+        elif number == 0:
+            if how == "retries, then raises":
+                await message.retry()
             raise RuntimeError("declined")
 
     service.work = work
     await service.send([0, 1], key="a")
-    await service.start()
+    await service.start(**({"limit_s": 2, "concurrency": 1} if how == "is late" else {}))
     await trio.sleep(10)
     assert (service.attempts(0), service.attempts(1), await service.dead_letters()) == ([1, 2, 3], [1], [0])
     assert (service.runs[-1].number == 1) == service.kind.is_ordered
+    if how == "is late":
+        await trio.sleep(50)
+        assert (len(service.runs), service.finished) == (ATTEMPTS + 1, {1: 1})
+        (letter,) = await service.letters()
+        assert (letter.reason, letter.attempts) == ("in its handler for more than 2 s", ATTEMPTS)
 
 
 @for_every_kind()
@@ -97,11 +107,35 @@ async def test_a_delay_is_honoured_or_its_cut_is_logged(service, caplog):
     assert cuts == ([] if service.kind.retry_max_s == inf else [service.kind.retry_max_s])
 
 
+@pytest.mark.parametrize("error", [Retry, Suspend])
 @for_every_kind()
-async def test_a_timeout_fails_the_attempt(service):
-    service.work = taking(inf, lambda number, message: (number, message.attempt) == (0, 1))
+async def test_a_negative_delay_is_no_delay(service, error):
+    async def work(number, message):
+        if len(service.runs) == 1:
+            raise error(after=timedelta(milliseconds=-1))
+
+    service.work = work
+    await service.send([0])
+    await service.start()
+    await trio.sleep(1)
+    assert service.attempts(0) == [1, 2 if error is Retry else 1]
+
+
+@pytest.mark.parametrize("retries_when_cancelled", [False, True])
+@for_every_kind()
+async def test_a_timeout_fails_the_attempt(service, retries_when_cancelled):
+    async def work(number, message):
+        if (number, message.attempt) == (0, 1):
+            try:
+                await trio.sleep_forever()
+            finally:
+                if retries_when_cancelled:
+                    await message.retry(after=timedelta(seconds=10))
+
+    service.work = work
     await service.send([0, 1], key="a")
     await service.start(limit_s=2)
+    await trio.sleep(60 if retries_when_cancelled else 0)
     await service.until_finished([0, 1], 10)
     assert (service.attempts(0), service.attempts(1)) == ([1, 2], [1])
     assert list(service.finished) == ([0, 1] if service.kind.is_ordered else [1, 0])

@@ -14,32 +14,6 @@ one_node = simulate(seeds=1, settings=SimSettings(nodes=1, beat_ms=500, election
 ORDERED = pytest.mark.parametrize("ordered", [False, True])
 
 
-@ORDERED
-@one_node
-async def test_a_late_handler_is_cancelled_until_its_message_is_a_dead_letter(sim: Simulation, ordered: bool) -> None:
-    started, ended = [], []
-
-    async def handle(message: Received) -> None:
-        started.append((message.text, message.attempt))
-        if message.text == "slow":
-            await trio.sleep(14)
-        ended.append(message.text)
-
-    async with sim.client() as mq, trio.open_nursery() as nursery:
-        await mq.admin.create_topic("t", queues=1)
-        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=3, delays=[1]))
-        async with mq.subscribe("t", group="g", ordered=ordered, process_s=2) as consumer:
-            await nursery.start(lambda task_status: consumer.run(handle, concurrency=1, task_status=task_status))
-            await mq.send("t", "slow")
-            await mq.send("t", "quick")
-            await trio.sleep(60)
-        assert [attempt for text, attempt in started if text == "slow"] == [1, 2, 3]
-        assert ended == ["quick"]
-        async with mq.admin.dead_letters("g") as letters:
-            (letter,) = [letter async for letter in letters.read()]
-        assert letter.reason == "in its handler for more than 2 s"
-
-
 @pytest.mark.long
 @one_node
 async def test_an_ordered_handler_has_no_limit_by_default(sim: Simulation) -> None:

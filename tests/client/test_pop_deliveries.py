@@ -152,21 +152,6 @@ async def test_an_ordered_consumer_drops_its_batch_at_a_reset(sim, to, expected,
     assert (got, running["most"]) == (expected, 1)
 
 
-@simulate(seeds=1, settings=ONE)
-async def test_a_time_limit_cancels_the_handler(sim):
-    async with sim.client() as mq:
-        await fill(mq, 1)
-        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=2, delays=[1]))
-        async with opening(mq, "pop", process_s=2) as jobs:
-
-            async def hang(job):
-                await trio.sleep_forever()
-
-            with trio.move_on_after(10):
-                await jobs.run(hang)
-        assert await letters(mq) == [(b"0", 2)]
-
-
 @pytest.mark.parametrize(("prefetch", "prefetches"), [(None, True), (0, False)])
 @simulate(seeds=1, settings=ONE)
 async def test_prefetching_can_be_turned_off(sim, prefetch, prefetches):

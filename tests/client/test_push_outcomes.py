@@ -8,7 +8,7 @@ import trio
 
 from tests.client.helpers.jobs import ONE, fill, letters
 from tests.client.helpers.workers import Workers
-from trimq import DeadLetter, Retry, RetryPolicy, Start, Suspend
+from trimq import DeadLetter, Retry, RetryPolicy, Start
 from trimq.sim import simulate
 
 
@@ -17,23 +17,6 @@ async def run_for(seconds, mq, handler, **options):
         nursery.start_soon(jobs.run, handler)
         await trio.sleep(seconds)
         jobs.stop()
-
-
-@simulate(seeds=1, settings=ONE)
-async def test_an_exception_after_a_retry_is_no_second_failure(sim):
-    seen = []
-
-    async def handle(message):
-        seen.append((message.text, message.attempt))
-        if len(seen) == 1:
-            await message.retry()
-            raise ValueError
-        await trio.sleep(1)
-
-    async with sim.client() as mq:
-        await fill(mq, 2)
-        await run_for(10, mq, handle, ordered=True)
-    assert seen == [("0", 1), ("0", 2), ("1", 1)]
 
 
 @pytest.mark.parametrize("error", [DeadLetter, ValueError])
@@ -146,25 +129,6 @@ async def test_an_outcome_is_stored_although_the_block_is_cancelled_meanwhile(si
         assert (seen, await letters(mq)) == (([], [(b"0", 1)]) if isinstance(error, DeadLetter) else ([2], []))
 
 
-@pytest.mark.parametrize("options", [{}, {"ordered": True}, {"mode": "broadcast"}], ids=str)
-@simulate(seeds=1, settings=ONE)
-async def test_a_retry_that_is_cancelled_is_the_only_outcome(sim, options):
-    seen = []
-
-    async def handle(message):
-        seen.append((message.text, message.attempt))
-        if seen == [("0", 1)]:
-            try:
-                await trio.sleep_forever()
-            finally:
-                await message.retry(after=timedelta(seconds=10))
-
-    async with sim.client() as mq:
-        await fill(mq, 2)
-        await run_for(60, mq, handle, process_s=5, **options)
-    assert sorted(seen) == [("0", 1), ("0", 2), ("1", 1)]
-
-
 @pytest.mark.parametrize("ordered", [False, True])
 @simulate(seeds=1, settings=replace(ONE, retention_s=20))
 async def test_a_message_that_retention_has_deleted_is_retried_and_becomes_a_dead_letter(sim, ordered):
@@ -249,22 +213,6 @@ async def test_only_the_second_cancellation_of_an_attempt_is_a_failure(sim, opti
                             seen.append(message.attempt)
                             await trio.sleep_forever()
     assert seen == [1, 1, 2, 2, 3, 3]
-
-
-@pytest.mark.parametrize("error", [Retry, Suspend])
-@simulate(seeds=1, settings=ONE)
-async def test_a_negative_delay_is_no_delay(sim, error):
-    seen = []
-
-    async def handle(message):
-        seen.append(message.text)
-        if len(seen) == 1:
-            raise error(after=timedelta(milliseconds=-1))
-
-    async with sim.client() as mq:
-        await fill(mq, 1)
-        await run_for(1, mq, handle, ordered=True)
-    assert seen == ["0", "0"]
 
 
 @simulate(seeds=1, settings=ONE)

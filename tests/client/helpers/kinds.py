@@ -103,16 +103,17 @@ class Service:
         self.finished[number] += 1
 
     @asynccontextmanager
-    async def worker(self, *, concurrency: int = 2, limit_s: float | None = None):
+    async def worker(self, *, concurrency: int = 2, limit_s: float | None = None, **options):
         """At its end, handlers get five seconds before they are cancelled."""
-        limit = {"timeout" if self.kind.opener == "task" else "process_s": limit_s} if limit_s else {}
+        if limit_s:
+            options["timeout" if self.kind.opener == "task" else "process_s"] = limit_s
         if self.kind.opener in ("task", "on"):
-            async with self._app(concurrency=concurrency, **limit).open():
+            async with self._app(concurrency=concurrency, **options).open():
                 yield
             return
         async with (
             trimq.connect() as mq,
-            open_consumer(self.kind, mq, self.topic, **limit) as consumer,
+            open_consumer(self.kind, mq, self.topic, **options) as consumer,
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(lambda: consumer.run(self._handle, concurrency=concurrency))
@@ -140,6 +141,9 @@ class Service:
     def attempts(self, number: int) -> list[int]:
         return [run.attempt for run in self.runs if run.number == number]
 
-    async def dead_letters(self) -> list[int]:
+    async def letters(self) -> list:
         async with self.mq.admin.dead_letters(self.topic) as letters:
-            return [json.loads(letter.body)["number"] async for letter in letters.read()]
+            return [letter async for letter in letters.read()]
+
+    async def dead_letters(self) -> list[int]:
+        return [json.loads(letter.body)["number"] for letter in await self.letters()]
