@@ -193,14 +193,19 @@ async def test_a_stop_repeats_nothing(service):
 
 @for_every_kind()
 async def test_a_handler_that_a_shutdown_cancels_runs_again_at_once_in_the_same_attempt(service):
-    service.work = taking(inf, lambda number, message: len(service.runs) == 1)
+    """More shutdowns than attempts. A short lease has been extended when its shutdown comes."""
+    short = {"invisible": 5} if service.kind.opener in ("task", "pop", "lite") else {}
+    workers = [{}, *[short] * ATTEMPTS]
+    service.work = taking(inf, lambda number, message: len(service.runs) <= len(workers))
     await service.send([0])
-    worker = await service.start()
-    await trio.sleep(1)
-    await worker.stop()
+    for count, options in enumerate(workers, 1):
+        worker = await service.start(**options)
+        await trio.sleep(1 if count == 1 else 3)
+        assert len(service.runs) == count
+        await worker.stop()
     await service.start()
     await service.until_finished([0], 3)
-    assert service.attempts(0) == [1, 1]
+    assert service.attempts(0) == [1] * (len(workers) + 1)
 
 
 @for_every_kind()

@@ -244,24 +244,6 @@ async def run_until_shutdown(mq, mode, handle, started):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("mode", ["pop", "ordered", "lite"])
-@simulate(seeds=1, settings=ONE)
-async def test_a_job_that_is_cancelled_at_a_shutdown_uses_no_attempt(sim, mode):
-    (announce, started), attempts = trio.open_memory_channel(10), []
-
-    async def handle(message):
-        attempts.append(message.attempt)
-        await trio.sleep(4)  # long enough for its start to be known
-        announce.send_nowait(None)
-        await trio.sleep_forever()
-
-    async with sim.client() as mq:
-        await fill(mq, 1, **({"lite": True} if mode == "lite" else {}))
-        for _ in range(3):
-            await run_until_shutdown(mq, mode, handle, started)
-    assert attempts == [1, 1, 1]
-
-
 @simulate(seeds=1, settings=ONE)
 async def test_an_ordered_job_that_fails_just_before_a_shutdown_uses_an_attempt(sim):
     (announce, started), attempts = trio.open_memory_channel(10), []
