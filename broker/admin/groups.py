@@ -302,8 +302,8 @@ class OffsetAdmin(Component):
             elif (held := self._state.offsets.get(group.gid, key)) is None:
                 start = await self._starts.find(group.name, queue)
                 targets[key] = target if start is None else min(target, max(start, queue.bounds()[0]))
-            elif target < held or self._resets.has_finished_from(group, key, target):
-                targets[key] = min(target, held)
+            elif target < held:
+                targets[key] = target
         self._queues.check_unmoved(info)
         tables, place = self._admission.view.tables, (group.gid, info.tid)
         if (last := tables.rows.get(LAST_RESET, place)) is not None and last[0] == header.reset_id:

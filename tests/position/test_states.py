@@ -58,25 +58,3 @@ def test_a_stopped_member_that_stays_open_keeps_no_queue(mode):
             assert len(got) == 8
 
     scenario()
-
-
-@pytest.mark.parametrize("mode", ["push", "pop"])
-def test_a_reset_without_force_repeats_what_was_finished_behind_a_running_message(mode):
-    runs = []
-
-    async def take(message):
-        runs.append(message.text)
-        await trio.sleep(200 if runs == ["running"] else 0)
-
-    @in_cluster(groups=1)
-    async def scenario(_, mq):
-        await mq.admin.create_topic("t", queues=1)
-        async with running(mq, mode, take, start=Start.FIRST):
-            await mq.send("t", "running")
-            receipt = await mq.send("t", "done")
-            await trio.sleep(30)
-            await mq.admin.reset("g", "t", to=receipt.offset, queue=receipt.queue, force=False)
-            await trio.sleep(30)
-
-    scenario()
-    assert runs.count("done") == 2

@@ -95,10 +95,6 @@ class OffsetResets:
         for topic, table in by_topic.items():
             self._notify(group.name, topic, table, timestamp)
 
-    def has_finished_from(self, group: GroupInfo, key: int, offset: int) -> bool:
-        """Return whether a group has finished any message from an offset on that is above its committed one."""
-        return bool(self._cursors.at(group.gid, key).progress_after(offset).finished)
-
     def _copy_ops(self, source: GroupInfo, group: GroupInfo, targets: Mapping[int, int]) -> list[Op]:
         ops: list[Op] = []
         room = COPIED_PAIRS_MAX  # they share one entry, and what does not fit is delivered again
