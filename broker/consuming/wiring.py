@@ -278,7 +278,19 @@ class Consuming:
                 waking.full,
             )
         )
-        add(PopProcessor(config, admission, queues, subscriptions, cursors, selector, pops, context.pools.disk))
+        add(
+            PopProcessor(
+                config,
+                admission,
+                queues,
+                subscriptions,
+                cursors,
+                selector,
+                pops,
+                self._other_filters,
+                context.pools.disk,
+            )
+        )
         self.acks = add(AckProcessor(cursors, self._handles, counters, self._notes, self._workers))
         self.pop_waits = add(pops.waits)
         add(PopQueries(config, admission, cursors, selector, self.pop_waits))

@@ -185,6 +185,7 @@ class Receiving:
             own_queues=_text(own),
             own_retries=_text(own_retries),
             expanded_max=RESPONSE_BYTES,
+            member=exchange.client.id,
         )
         owner = self._config.broker_name
         if self._lite.is_lite(exchange.client, group):

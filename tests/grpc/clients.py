@@ -116,11 +116,11 @@ class Consumer(Http2Client):
         assert (await self.ended(stream_id))["grpc-status"] == "0"
         return self.messages(stream_id, getattr(pb, f"{name}Response"))
 
-    async def subscribe(self, client_type=pb.PUSH_CONSUMER):
+    async def subscribe(self, client_type=pb.PUSH_CONSUMER, tags=""):
         """Open the telemetry stream, which keeps this client registered."""
         settings = pb.Settings(client_type=client_type)
         settings.subscription.group.name = self.group
-        settings.subscription.subscriptions.add(topic=pb.Resource(name="t"))
+        settings.subscription.subscriptions.add(topic=pb.Resource(name="t"), expression={"expression": tags})
         declared = pb.TelemetryCommand(settings=settings).SerializeToString()
         stream_id = self.call("Telemetry", declared, end=False, **self.about)
         while not self.data.get(stream_id):

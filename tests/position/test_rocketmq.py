@@ -6,7 +6,9 @@ import trio
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, messages, open_local, open_user
 from tests.client.helpers.clusters import in_cluster
+from tests.grpc.clients import Consumer
 from tests.spec.deployment import Setup
+from trimq.grpc import rocketmq_pb2 as pb
 from trimq.remoting.client import open_remoting_client
 from trimq.wire.codes import RequestCode, ResponseCode
 
@@ -101,3 +103,91 @@ async def test_a_pop_leaves_another_members_message_to_it(autojump_clock):
         for member, tag, count in (user, "A", 1), (user, "A", 0), (other, "B", 2), (user, "A", 1):
             popped = await PopUser(member, "g", "T").pop(exp=tag, exp_type="TAG")
             assert [each.body for each in popped] == [tag.encode()] * count
+
+
+@pytest.mark.trio
+async def test_a_pop_leaves_another_members_retry_to_it(autojump_clock):
+    """Java's client would acknowledge it unprocessed."""
+    async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
+        await user.heartbeat("c1", "g", {"T": "A"})
+        await other.heartbeat("c2", "g", {"T": "B"})
+        await user.send("T", b"B", props={"TAGS": "B"})
+        for member, tag, count in (other, "B", 1), (user, "A", 0), (other, "B", 1):
+            assert len(await PopUser(member, "g", "T").pop(exp=tag, invisible_ms=5000)) == count
+            await trio.sleep(20)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_pull_before_its_heartbeat_skips_nothing_at_a_new_leader(nodes):
+    @in_cluster(Setup(nodes=nodes), groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("T", queues=1)
+        first = cluster.sim.leader("broker-a")
+        async with (
+            open_remoting_client(cluster.sim.clients()) as one,
+            open_remoting_client(cluster.sim.clients()) as two,
+        ):
+            narrow, wide = User(one, f"{first.ip}:10911"), User(two, f"{first.ip}:10911")
+            await narrow.heartbeat("c1", "g", {"T": "A"})
+            await wide.heartbeat("c2", "g", {"T": "A || B"})
+            await mq.send("T", "B", tag="B")
+            await trio.sleep(3)
+            await first.stop()
+            await first.start()
+            await cluster.wait_ready(cluster.sim.groups)
+            narrow.address = wide.address = f"{cluster.sim.leader('broker-a').ip}:10911"
+            assert (await narrow.pull("T", 0, 0, tags="A")).ext["nextBeginOffset"] == "0"
+            await wide.heartbeat("c2", "g", {"T": "A || B"})
+            assert (await narrow.pull("T", 0, 0, own=False)).code == ResponseCode.SUBSCRIPTION_NOT_EXIST
+
+    scenario()
+
+
+class SimpleConsumer(Consumer):
+    async def take(self, tags):
+        """Poll for a few seconds, and return the bodies."""
+        bodies = []
+        for _ in range(3):
+            times = {"invisible_duration": {"seconds": 30}, "long_polling_timeout": {"seconds": 1}}
+            for message in (await self.receive(auto_renew=False, filter_expression={"expression": tags}, **times))[1]:
+                bodies.append(message.body)
+                await self.ack(message)
+        return bodies
+
+
+@pytest.mark.parametrize("then", ["polls", "polls after a transfer", "narrows", "unregisters", "dies"])
+@pytest.mark.parametrize("places", [(0, 0), (0, 1), (1, 0), (1, 2)])
+def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then):
+    """Place 0 is the leader."""
+
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        leader = cluster.sim.leader("broker-a")
+        nodes = sorted(cluster.sim.nodes, key=lambda node: node is not leader)
+        narrow, wide = [
+            SimpleConsumer(await cluster.sim.clients().connect(nodes[place].ip, 10911), name)
+            for place, name in zip(places, ("narrow", "wide"), strict=True)
+        ]
+        for member, tags in (narrow, "A"), (wide, "A || B"):
+            await member.subscribe(pb.SIMPLE_CONSUMER, tags)
+            await member.take(tags)
+        for tag in "BA":
+            await mq.send("t", tag, tag=tag, order_key="one queue")
+        if then == "polls after a transfer":
+            await mq.admin.transfer_leader("broker-a")
+            await trio.sleep(3)
+        assert await narrow.take("A") == []
+        if then.startswith("polls"):
+            assert await wide.take("A || B") == [b"B", b"A"]
+        elif then == "narrows":
+            await wide.subscribe(pb.SIMPLE_CONSUMER, "A")
+            assert await wide.take("A") == [b"A"]
+        else:
+            if then == "unregisters":
+                await wide.request("NotifyClientTermination", pb.NotifyClientTerminationRequest(group={"name": "g"}))
+            else:
+                await wide.stream.aclose()
+                await trio.sleep(35)
+            assert await narrow.take("A") == [b"A"]
+
+    scenario()

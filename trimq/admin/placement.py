@@ -361,7 +361,7 @@ class Drain:
                 perms[self.group] = config.perm & ~PERM_WRITE
                 steps.append(f"{name}: becomes read-only in {self.group}")
                 if name in self.strict_topics:
-                    steps[-1] += ", and its keys move: first stop its senders, and wait until it is consumed"
+                    steps[-1] += ", and its keys move: that is refused until it is consumed, so first stop its senders"
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"

@@ -244,7 +244,10 @@ class GroupMembers(Component):
         self._conflicts: dict[str, dict[str, tuple[str, ...]]] = {}
         self.in_conflict = self._conflicts.keys()
         """Includes every group whose members subscribe differently."""
-        self._new_conflict = trio.Event()
+        self.on_conflict: list[Callable[[], None]] = []
+        """Called when members have begun to subscribe differently."""
+        self.on_left: list[Callable[[str, str], None]] = []
+        """Called with a consumer group and a client id that has unregistered, at any replica."""
         self._outdated: set[str] = set()
         """The groups whose conflicts may have ended with a member's departure."""
         self._doubled: frozenset[str] = frozenset()
@@ -328,6 +331,8 @@ class GroupMembers(Component):
         request.
         """
         self._departures.record(group, client_id, pass_on=not (passed_on or self._replicator.admitting))
+        for listener in self.on_left:
+            listener(group, client_id)
         if was_live or client_id in self._inherited.get(group, ()) or client_id in self._requesting.get(group, ()):
             self.changed([group], gone=[client_id])
 
@@ -378,10 +383,11 @@ class GroupMembers(Component):
         if conflicts and self._conflicts.get(group) != conflicts:
             log.warning(
                 "members of a consumer group have different subscriptions, so messages that only some subscribe "
-                "to wait or are skipped in the queues of the others: give every member the same subscriptions",
+                "to wait in the queues of the others: give every member the same subscriptions",
                 extra={"group": group, "subscriptions": conflicts},
             )
-            self._new_conflict.set()
+            for listener in self.on_conflict:
+                listener()
         if conflicts:
             self._conflicts[group] = conflicts
         else:
@@ -392,11 +398,6 @@ class GroupMembers(Component):
         """Consumer group → topic → the conflicting subscriptions of its members."""
         self._update_conflicts()
         return self._conflicts
-
-    async def next_conflict(self) -> None:
-        """Wait until members have begun to subscribe differently since the last call."""
-        await self._new_conflict.wait()
-        self._new_conflict = trio.Event()
 
     def _update_conflicts(self) -> None:
         while self._outdated:

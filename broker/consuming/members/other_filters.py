@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from broker.consuming.members.groups import INHERIT_S
+from broker.consuming.members.pollers import Pollers
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection, accepts
-from broker.hooks import Component, leader_task
+from broker.hooks import Component, leader_task, on_term_begin, on_term_end
 from broker.metadata.member_filters import MEMBER_FILTERS, MemberFilter
 from broker.metadata.ops import LEVEL_8
 from broker.server.request import client_of
@@ -69,26 +71,38 @@ class OtherFilters(Component):
         self._clients = clients
         self._members = members
         self._filters = FilterCache()
+        self._pollers = Pollers()
+        self._wake = trio.Event()
+        members.on_conflict.append(lambda: self._wake.set())
+        members.on_left.append(lambda group, client: self._pollers.left(group, client))
 
     def contest(self, group: str, topic: str, own: Selection, *, puller: ReplyTo | None = None) -> Contest | None:
-        """Return None unless the group's members share messages, and some accept what this read's filter drops.
-
-        Every pop finishes what it skips. A `puller` does so only if it is a member, and not a tool that looks.
-        """
+        """Return None unless the group's members share messages, and some accept what this read's filter drops."""
         if own is ALL or not (in_use := self._in_use(group, topic)):
             return None
-        if puller is not None and not self._is_member(group, puller):
+        if puller is not None and self._only_looks(group, puller):
             return None
         others = _compiled((each for each in in_use if each.expression != own.expression), self._filters)
         return Contest(own, others) if others else None
 
-    def _is_member(self, group: str, link: ReplyTo) -> bool:
-        """After a reconnection, a member of trimq's may read before its heartbeat has arrived."""
+    def differ(self, group: str, topic: str) -> bool:
+        return bool(self._in_use(group, topic))
+
+    def note_pop(self, group: str, topic: str, used: MemberFilter, deadline: float) -> None:
+        """Count a gRPC consumer's filter for as long after its pop as a heartbeat would, unless it is connected."""
+        live = self._clients.consumer_group(group)
+        if live is not None and used.client in live.client_ids:
+            self._pollers.left(group, used.client)
+        elif self._pollers.note(group, topic, used, max(deadline, trio.current_time()) + INHERIT_S):
+            self._wake.set()
+            self._log(group, topic)
+
+    def _only_looks(self, group: str, link: ReplyTo) -> bool:
+        """Return whether a puller is known to be no member. After a reconnection, one may read before its heartbeat."""
         live, info = self._clients.consumer_group(group), self._admission.state.groups.get(group)
-        if live is not None and link in live.members:
-            return True
-        logged = None if info is None else self._admission.state.members.get(info.gid)
-        return (client := client_of(link)) is not None and client.client_id in (logged or ())
+        if (client := client_of(link)) is None or (live is not None and link in live.members):
+            return False
+        return info is None or client.client_id not in (self._admission.state.members.get(info.gid) or ())
 
     def _in_use(self, group: str, topic: str) -> tuple[MemberFilter, ...]:
         """Return the filters of the members, connected here or not, if they differ."""
@@ -97,10 +111,14 @@ class OtherFilters(Component):
         logged = None if info is None else tables.rows.get(MEMBER_FILTERS, (info.gid, topic))
         if logged is None and group not in self._members.in_conflict:
             return ()
+        return self._differing(group, topic, logged or ())
+
+    def _differing(self, group: str, topic: str, logged: Iterable[MemberFilter]) -> tuple[MemberFilter, ...]:
         live = self._clients.consumer_group(group)
         connected = [] if live is None else [each for each in live.members.values() if each.declared]
         here = {member.client_id for member in connected}
-        found = [each for each in logged or () if each.client not in here and self._may_be_alive(group, each.client)]
+        found = [each for each in logged if each.client not in here and self._may_be_alive(group, each.client)]
+        found += self._pollers.filters(group, topic)
         found += [
             MemberFilter(wanted.expression, wanted.expression_type, member.client_id)
             for member in connected
@@ -114,28 +132,47 @@ class OtherFilters(Component):
         """Only the leader knows who has left."""
         return not self._members.is_complete or self._members.is_alive(group, client)
 
+    def _logged_places(self) -> list[tuple[str, str]]:
+        tables = self._admission.view.tables
+        groups = tables.groups.by_id
+        return [(group.name, topic) for gid, topic in tables.rows.all(MEMBER_FILTERS) if (group := groups.get(gid))]
+
+    @on_term_begin
+    def inherit_pollers(self) -> None:
+        """Keep the logged filters of those who are in no list of members, until their pops have had time to arrive."""
+        tables = self._admission.view.tables
+        for (gid, topic), filters in tables.rows.all(MEMBER_FILTERS).items():
+            if (group := tables.groups.by_id.get(gid)) is not None:
+                for each in filters:
+                    if not self._members.is_alive(group.name, each.client):
+                        self._pollers.note(group.name, topic, each, trio.current_time() + INHERIT_S)
+
+    @on_term_end
+    def forget_pollers(self) -> None:
+        self._pollers = Pollers()
+
     @leader_task
     async def log_filters(self) -> None:
         while True:
-            tables = self._admission.view.tables
-            places = set(tables.rows.all(MEMBER_FILTERS))
-            for group, topics in self._members.conflicts.items():
-                if (info := tables.groups.get(group)) is not None:
-                    places.update((info.gid, topic) for topic in topics)
-            async for gid, topic in Sliced(sorted(places)):
-                self._log(gid, topic)
+            self._wake = trio.Event()
+            places = {*self._logged_places(), *self._pollers.places()}
+            places.update((group, topic) for group, topics in self._members.conflicts.items() for topic in topics)
+            async for group, topic in Sliced(sorted(places)):
+                self._pollers.expire(group, topic, trio.current_time())
+                self._log(group, topic)
             if places:
                 await trio.sleep(LOG_EVERY_S)
             else:
-                await self._members.next_conflict()
+                await self._wake.wait()
 
-    def _log(self, gid: int, topic: str) -> None:
+    def _log(self, name: str, topic: str) -> None:
         tables = self._admission.view.tables
-        group = tables.groups.by_id.get(gid)
+        group = tables.groups.get(name)
         if group is None or tables.topics.get(topic.encode()) is None or tables.settings.feature_level < LEVEL_8:
             return
-        in_use, place = self._in_use(group.name, topic), (gid, topic)
-        if in_use != (tables.rows.get(MEMBER_FILTERS, place) or ()):
+        place = group.gid, topic
+        logged = tables.rows.get(MEMBER_FILTERS, place) or ()
+        if (in_use := self._differing(name, topic, logged)) != logged:
             self._admission.put_ops([MEMBER_FILTERS.put(place, in_use) if in_use else MEMBER_FILTERS.delete(place)])
 
 

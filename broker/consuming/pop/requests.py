@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
+from broker.consuming.members.other_filters import OtherFilters
 from broker.consuming.pop.checks import check_amount, check_permissions, check_wait
 from broker.consuming.pop.responses import TYPES
 from broker.consuming.pop.selector import PopSelector
@@ -19,12 +20,14 @@ from broker.filter.selection import ALL, FilterCache, FilterError, Selection
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.charging import paid_alike
+from broker.metadata.member_filters import MemberFilter
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import QueueElsewhere, Refused, TypedRequest
 from broker.server.routes import Needs, hot_route
 from broker.server.worker_pool import WorkerPool
 from broker.topics.owners import FORWARDED_HOLD_MS
 from broker.topics.resolver import Queues
+from trimq.grpc.calls import CLIENT_ID_MAX
 from trimq.wire.body.subscriptions import ConsumeMode
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
@@ -55,6 +58,7 @@ class PopProcessor(Component):
         cursors: Cursors,
         selector: PopSelector,
         server: PopServer,
+        other_filters: OtherFilters,
         disk: WorkerPool,
     ) -> None:
         self._config = config
@@ -64,6 +68,7 @@ class PopProcessor(Component):
         self._cursors = cursors
         self._selector = selector
         self._server = server
+        self._other_filters = other_filters
         self._disk = disk
         self._filters = FilterCache()
 
@@ -93,6 +98,9 @@ class PopProcessor(Component):
         if not self._subscriptions.is_current(wait.group, wait.topic, mode, header.exp, max_attempts):
             usage = Usage(mode, header.exp, header.exp_type, max_attempts, takes_young=True)
             self._subscriptions.observe(wait.group, wait.topic, usage, "first" if wait.init == INIT_MIN else "last")
+        if header.member:
+            used = MemberFilter(header.exp or "*", header.exp_type or "TAG", header.member[:CLIENT_ID_MAX])
+            self._other_filters.note_pop(wait.group, wait.topic, used, wait.deadline)
         self._server.serve(wait)
         return None
 

@@ -417,7 +417,7 @@ class PopSelector(Component):
         part.next, finished = found.next_offset, part.cursor.pushed.finished
         part.is_filtered = part.flag == NORMAL and (wait.filter.codes, wait.filter.test) != (None, None)
         chains, key, taken = part.chains, b"", set[bytes]()
-        contest = wait.contest if part.flag == NORMAL else None
+        contest = wait.contest
         for raw in found.parts:
             for head in iter_records(raw):
                 if finished and includes(finished, head.queue_offset):
@@ -425,9 +425,10 @@ class PopSelector(Component):
                     continue
                 if part.returned and not part.wants(head.queue_offset):
                     continue
-                if contest is not None and (claim := contest.claim(head)) is not Claim.TAKE:
-                    if claim is Claim.SKIP:
-                        continue
+                claim = Claim.TAKE if contest is None else contest.claim(head)
+                if claim is Claim.SKIP and part.flag == NORMAL:  # a retry has matched before
+                    continue
+                if claim is Claim.STOP:
                     part.next, part.is_stopped = head.queue_offset, True
                     if not wait.active:  # nothing wakes the pop when the other member takes the message
                         wait.deadline = min(wait.deadline, trio.current_time() + AGAIN_S)

@@ -292,6 +292,8 @@ class PullProcessor(Component):
                 f"consumer group {header.consumer_group} may not consume by broadcast (consumeBroadcastEnable)",
             )
         subscription = found.subscription(header.topic, reply)
+        if reply not in found.members and self._other_filters.differ(header.consumer_group, header.topic):
+            subscription = None  # that of another member would select messages which this client drops
         if subscription is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_NOT_EXIST,

@@ -86,6 +86,8 @@ class PopHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the id by which the consumer can cancel this request while it is held."""
     by_key: bool | None = None
     """trimq extension, with `order`: keep only each order key in order. The handles are then not marked as ordered."""
+    member: str = ""
+    """trimq extension: the id of the gRPC consumer, whose heartbeats may go to another broker."""
 
 
 class CancelPopHeader(Header, frozen=True, kw_only=True):
