@@ -6,10 +6,13 @@ from functools import partial
 import pytest
 import trio
 
-from tests.client.helpers.clusters import in_cluster
-from tests.position.consumers import MODES, running
+from broker.topics.queue import Queue
+from tests.broker.support import User
+from tests.client.helpers.clusters import in_cluster, restart
+from tests.position.consumers import MODES, drain, running
 from tests.spec.deployment import Setup
 from trimq import Retry, Sql, Start, Tag
+from trimq.remoting.client import open_remoting_client
 
 FILTERS = {
     "tags": (Tag("paid"), Tag("paid || refunded")),
@@ -109,6 +112,27 @@ def test_reads_that_the_former_leader_forwards_skip_nothing(mode):
 
     scenario()
     assert set(finished) == set(range(100))
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_member_that_waits_at_a_message_on_disk_does_not_spin(mode, monkeypatch):
+    reads = []
+    fetch = Queue.fetch
+    monkeypatch.setattr(Queue, "fetch", lambda *given, **named: reads.append(1) or fetch(*given, **named))
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("t", queues=1)
+        async with open_remoting_client(cluster.sim.clients()) as client:
+            wide = User(client, f"{cluster.sim.nodes[0].ip}:10911")
+            await wide.heartbeat("~wide", "g", {"t": "paid || refunded"})
+            await mq.send("t", "text", tag="refunded")
+            await restart(cluster)
+            await wide.heartbeat("~wide", "g", {"t": "paid || refunded"})
+            assert not await drain(mq, mode, 5, filter=Tag("paid"), start=Start.FIRST)
+
+    scenario()
+    assert 0 < len(reads) < 20
 
 
 @in_cluster(groups=1)

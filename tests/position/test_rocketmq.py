@@ -5,7 +5,7 @@ import trio
 
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, messages, open_local, open_user
-from tests.client.helpers.clusters import in_cluster
+from tests.client.helpers.clusters import in_cluster, restart
 from tests.grpc.clients import Consumer
 from tests.spec.deployment import Setup
 from trimq.grpc import rocketmq_pb2 as pb
@@ -155,7 +155,9 @@ class SimpleConsumer(Consumer):
         return bodies
 
 
-@pytest.mark.parametrize("then", ["polls", "polls after a transfer", "narrows", "unregisters", "dies"])
+@pytest.mark.parametrize(
+    "then", ["polls", "polls after a transfer", "polls after a restart", "narrows", "unregisters", "dies"]
+)
 @pytest.mark.parametrize("places", [(0, 0), (0, 1), (1, 0), (1, 2)])
 def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then):
     """Place 0 is the leader."""
@@ -164,23 +166,27 @@ def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then)
     async def scenario(cluster, mq):
         leader = cluster.sim.leader("broker-a")
         nodes = sorted(cluster.sim.nodes, key=lambda node: node is not leader)
-        narrow, wide = [
-            SimpleConsumer(await cluster.sim.clients().connect(nodes[place].ip, 10911), name)
-            for place, name in zip(places, ("narrow", "wide"), strict=True)
-        ]
-        for member, tags in (narrow, "A"), (wide, "A || B"):
+
+        async def join(place, name, tags="A"):
+            member = SimpleConsumer(await cluster.sim.clients().connect(nodes[place].ip, 10911), name)
             await member.subscribe(pb.SIMPLE_CONSUMER, tags)
-            await member.take(tags)
+            return member
+
+        wide = await join(places[1], "wide")
+        await wide.take("A || B")  # Java's client sends its new settings minutes later
         for tag in "BA":
             await mq.send("t", tag, tag=tag, order_key="one queue")
-        if then == "polls after a transfer":
-            await mq.admin.transfer_leader("broker-a")
+        narrow = await join(places[0], "narrow")
+        if then.startswith("polls after"):
+            await narrow.take("A")
+            await (restart(cluster) if "restart" in then else mq.admin.transfer_leader("broker-a"))
             await trio.sleep(3)
+        if "restart" in then:
+            narrow, wide = await join(places[0], "narrow"), await join(places[1], "wide", "A || B")
         assert await narrow.take("A") == []
         if then.startswith("polls"):
             assert await wide.take("A || B") == [b"B", b"A"]
         elif then == "narrows":
-            await wide.subscribe(pb.SIMPLE_CONSUMER, "A")
             assert await wide.take("A") == [b"A"]
         else:
             if then == "unregisters":

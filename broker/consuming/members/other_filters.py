@@ -3,7 +3,8 @@
 A read ends before such a message, where Apache's brokers skip it. Its queue goes on when the other member takes it, or
 has left.
 
-The leader logs filters that differ, so that they also count at a replica which a member has not reached yet.
+A member's filter is the one in its last pop if it uses gRPC, and otherwise the one in its heartbeat. The leader logs
+filters that differ, so that they also count at a replica which a member has not reached yet.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class OtherFilters(Component):
 
     def contest(self, group: str, topic: str, own: Selection, *, puller: ReplyTo | None = None) -> Contest | None:
         """Return None unless the group's members share messages, and some accept what this read's filter drops."""
-        if own is ALL or not (in_use := self._in_use(group, topic)):
+        if own is ALL or not (in_use := self._in_use(group, topic, own.expression)):
             return None
         if puller is not None and self._only_looks(group, puller):
             return None
@@ -89,11 +90,8 @@ class OtherFilters(Component):
         return bool(self._in_use(group, topic))
 
     def note_pop(self, group: str, topic: str, used: MemberFilter, deadline: float) -> None:
-        """Count a gRPC consumer's filter for as long after its pop as a heartbeat would, unless it is connected."""
-        live = self._clients.consumer_group(group)
-        if live is not None and used.client in live.client_ids:
-            self._pollers.left(group, used.client)
-        elif self._pollers.note(group, topic, used, max(deadline, trio.current_time()) + INHERIT_S):
+        """Count a gRPC consumer's filter for as long after its pop as a heartbeat would."""
+        if self._pollers.note(group, topic, used, max(deadline, trio.current_time()) + INHERIT_S):
             self._wake.set()
             self._log(group, topic)
 
@@ -104,29 +102,34 @@ class OtherFilters(Component):
             return False
         return info is None or client.client_id not in (self._admission.state.members.get(info.gid) or ())
 
-    def _in_use(self, group: str, topic: str) -> tuple[MemberFilter, ...]:
-        """Return the filters of the members, connected here or not, if they differ."""
+    def _in_use(self, group: str, topic: str, own: str = "") -> tuple[MemberFilter, ...]:
+        """Like `_differing`, but quick if nothing suggests another filter than the reader's `own`."""
         tables = self._admission.latest_tables
         info = tables.groups.get(group)
         logged = None if info is None else tables.rows.get(MEMBER_FILTERS, (info.gid, topic))
-        if logged is None and group not in self._members.in_conflict:
+        if logged is None and group not in self._members.in_conflict and self._pollers.all_use(group, topic, own):
             return ()
         return self._differing(group, topic, logged or ())
 
     def _differing(self, group: str, topic: str, logged: Iterable[MemberFilter]) -> tuple[MemberFilter, ...]:
+        """Return each filter of the members, if there are several."""
+        distinct = {each[:2]: each for each in sorted(self._of_members(group, topic, logged))}
+        return tuple(distinct.values()) if len(distinct) > 1 else ()
+
+    def _of_members(self, group: str, topic: str, logged: Iterable[MemberFilter]) -> list[MemberFilter]:
+        """Return the filters of the members, connected here or not."""
         live = self._clients.consumer_group(group)
         connected = [] if live is None else [each for each in live.members.values() if each.declared]
-        here = {member.client_id for member in connected}
-        found = [each for each in logged if each.client not in here and self._may_be_alive(group, each.client)]
-        found += self._pollers.filters(group, topic)
+        found = self._pollers.filters(group, topic)
+        known = {each.client for each in found}
         found += [
             MemberFilter(wanted.expression, wanted.expression_type, member.client_id)
             for member in connected
-            if member.message_model != "BROADCASTING" and not member.is_stopped
+            if member.client_id not in known and member.message_model != "BROADCASTING" and not member.is_stopped
             if (wanted := member.subscriptions.get(topic)) is not None
         ]
-        distinct = {each[:2]: each for each in sorted(found)}
-        return tuple(distinct.values()) if len(distinct) > 1 else ()
+        known.update(member.client_id for member in connected)
+        return found + [each for each in logged if each.client not in known and self._may_be_alive(group, each.client)]
 
     def _may_be_alive(self, group: str, client: str) -> bool:
         """Only the leader knows who has left."""
@@ -139,13 +142,12 @@ class OtherFilters(Component):
 
     @on_term_begin
     def inherit_pollers(self) -> None:
-        """Keep the logged filters of those who are in no list of members, until their pops have had time to arrive."""
+        """Keep the logged filters that only pops can confirm, until those have had time to arrive."""
         tables = self._admission.view.tables
         for (gid, topic), filters in tables.rows.all(MEMBER_FILTERS).items():
             if (group := tables.groups.by_id.get(gid)) is not None:
-                for each in filters:
-                    if not self._members.is_alive(group.name, each.client):
-                        self._pollers.note(group.name, topic, each, trio.current_time() + INHERIT_S)
+                for each in sorted({*filters} - {*self._of_members(group.name, topic, filters)}):
+                    self._pollers.note(group.name, topic, each, trio.current_time() + INHERIT_S)
 
     @on_term_end
     def forget_pollers(self) -> None:

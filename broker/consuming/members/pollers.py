@@ -1,4 +1,4 @@
-"""The filters of gRPC consumers that are connected to another broker. A leader knows them only from their pops."""
+"""The filters in the pops of gRPC consumers. Their settings may be outdated, or known only to another broker."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ class Pollers:
         return before != filters.keys()
 
     def filters(self, group: str, topic: str) -> list[MemberFilter]:
-        """Return each filter, with one of its clients."""
         found = self._until.get(group, {}).get(topic, {})
-        return [MemberFilter(*key, min(clients)) for key, clients in found.items()]
+        return [MemberFilter(*key, client) for key, clients in found.items() for client in clients]
+
+    def all_use(self, group: str, topic: str, expression: str) -> bool:
+        return group not in self._until or all(key[0] == expression for key in self._until[group].get(topic, ()))
 
     def places(self) -> list[tuple[str, str]]:
         return [(group, topic) for group, topics in self._until.items() for topic in topics]

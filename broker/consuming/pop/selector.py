@@ -300,6 +300,8 @@ class PopSelector(Component):
             return Gathered()
         fresh.skipped = self._counters.expired_messages > expired
         self.fill(wait, fresh, found, wait.count)
+        if fresh.is_stopped:
+            wait.stopped = (*wait.stopped, (part.key, part.start))
         return Gathered([fresh], fresh.rest)
 
     def allowance(self, part: Part, count: int) -> int:
@@ -391,6 +393,9 @@ class PopSelector(Component):
 
     def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> bool:
         """Fill a part from memory. Return False if its messages must be fetched."""
+        if wait.contest is not None and (part.key, part.start) in wait.stopped:
+            part.is_stopped = True
+            return True
         wanted = wanted_of(wait, part)
         at = part.start
         skipped = self._skipped.get((part.gid, part.key, wanted.expression))

@@ -77,6 +77,8 @@ class PopWait(HeldRequest):
     """Whether the consumer reports when a timeout is to use an attempt, and the log can store that."""
     poller: str = ""
     """The id by which the consumer can cancel the request."""
+    stopped: tuple[tuple[int, int], ...] = ()
+    """The queue keys and offsets at which a read from disk has met another member's message, and is not repeated."""
     query_only: bool = False
     by_priority: bool = False
     """Whether the last attempt read the queues from the highest priority down."""

@@ -87,7 +87,7 @@ class PopHeader(Header, frozen=True, kw_only=True):
     by_key: bool | None = None
     """trimq extension, with `order`: keep only each order key in order. The handles are then not marked as ordered."""
     member: str = ""
-    """trimq extension: the id of the gRPC consumer, whose heartbeats may go to another broker."""
+    """trimq extension: the id of the gRPC consumer whose filter this is."""
 
 
 class CancelPopHeader(Header, frozen=True, kw_only=True):
