@@ -39,7 +39,7 @@ ANSWERS = {
     "how do I add a node?": "reference/operations",
     "is there backpressure?": "reference/consuming",
     "are duplicates deduplicated?": "reference/guarantees",
-    "how fast is failover?": "reference/guarantees",
+    "how fast is failover?": "reference/performance",
 }
 """Each question, and the page that answers it."""
 
