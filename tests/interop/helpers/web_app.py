@@ -1,6 +1,9 @@
 """A Django project that uses the blocking API while it is imported, and in its views."""
 
+import atexit
 import os
+import threading
+import time
 from contextlib import closing
 
 import django
@@ -10,8 +13,9 @@ from django.db import connections
 from django.http import JsonResponse
 from django.urls import path
 
-from trimq import Start, blocking
+from trimq import Start, blocking, uwsgi
 from trimq.app import App
+from trimq.runtime import Runtime
 
 settings.configure(
     ROOT_URLCONF=__name__,
@@ -61,10 +65,22 @@ def listen(request):
     return JsonResponse({"heard": heard})
 
 
+def keep_background_thread_idle():
+    """A worker that uWSGI forks while this thread runs may hang, as trimq warns."""
+    is_idle, gate = threading.Event(), threading.Lock()
+    gate.acquire()
+    atexit.register(gate.release)
+    Runtime.current().soon(lambda: (is_idle.set(), gate.acquire()))
+    is_idle.wait()
+    time.sleep(0.05)
+
+
 urlpatterns = [path("send/<int:number>", send), path("tell", tell), path("listen", listen)]
 application = get_wsgi_application()
 if os.environ["AT_IMPORT"] == "shared":
     blocking.shared().send("started", "now")
+    if uwsgi.forks_without_python():
+        keep_background_thread_idle()
 if os.environ["AT_IMPORT"] == "block":
     with blocking.connect() as mq:
         mq.send("started", "now")
