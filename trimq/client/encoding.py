@@ -423,7 +423,7 @@ def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: Mes
     message.tag = tag
     message.keys = tuple(keys.split(" ")) if keys else ()
     message.order_key = properties.get("__SHARDINGKEY")
-    message.lite_topic = properties[LITE_TOPIC] if LITE_TOPIC in properties else None  # noqa: SIM401  (no call)
+    message.lite_topic = properties[LITE_TOPIC] if LITE_TOPIC in properties else None
     message.priority = priority_of(properties) if PRIORITY in properties else None
     message.properties = {} if _NOT_OWN.issuperset(properties) else _own(properties)
     message.id = properties.get("UNIQ_KEY") or offset_id
