@@ -330,7 +330,7 @@ async def test_a_pull_uses_the_subscription_of_its_own_connection(autojump_clock
         await user.heartbeat("c1", "g", {"T": "A"})
         await other.heartbeat("c2", "g", {"T": "B"}, version=2)
         assert [m.body for m in messages(await user.pull("T", 0, 0, own=False))] == [b"a"]
-        assert [m.body for m in messages(await other.pull("T", 0, 0, own=False))] == [b"b"]
+        assert [m.body for m in messages(await other.pull("T", 0, 1, own=False))] == [b"b"]
 
 
 async def test_unknown_groups_are_left_out_where_creation_is_off(autojump_clock: MockClock) -> None:

@@ -7,7 +7,7 @@ import shutil
 import ssl
 import subprocess
 import sys
-from contextlib import chdir, suppress
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -17,6 +17,7 @@ from click.testing import CliRunner
 import namesrv.config
 from broker.config import ConfigError, Strategy, load_config, parse_settings
 from broker.process import check_configs
+from tests.cli.helpers.init import handshake, run
 from trimq.cli import main
 from trimq.deploy.certificates import issue
 from trimq.deploy.directory import ClusterDirectory
@@ -25,10 +26,6 @@ from trimq.remoting.validity import authority_expiry
 ROOT = Path(__file__).resolve().parents[2]
 LONG = f"trimq-0.{'a-long-namespace-' * 3}x.svc.cluster.example"
 HOSTS = ["10.0.0.1", "fd00::2", LONG]
-
-
-def run(*arguments):
-    return CliRunner().invoke(main, list(map(str, arguments)))
 
 
 def contents(directory):
@@ -41,19 +38,6 @@ def written(tmp_path_factory):
     result = run("init", *HOSTS, "--dir", directory)
     assert result.exit_code == 0, result.output
     return directory, result.output
-
-
-def handshake(authority, certificate, key, host):
-    client = ssl.create_default_context(cafile=authority)
-    client.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server.load_cert_chain(certificate, key)
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
-    for end in ends * 2:
-        with suppress(ssl.SSLWantReadError):
-            end.do_handshake()
-    assert ends[0].getpeercert()
 
 
 def test_each_machine_has_a_complete_secured_configuration(written):

@@ -9,7 +9,7 @@ import yaml
 
 import namesrv.config
 from broker.config import load_config
-from tests.cli.test_init import handshake, run
+from tests.cli.helpers.init import handshake, run
 from trimq.deploy.files import metrics_address
 
 IMAGE = "registry.example:5000/trimq@sha256:0123"
