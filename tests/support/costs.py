@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 LIST = Path(__file__).parents[1] / "costly.txt"
-BUDGET_S = 640
+BUDGET_S = 700
 """The CPU time of CI's tests. On two cores, they and the checks then take less than 12 minutes."""
 CHEAP_S = 0.2
 """CI runs every case that takes less."""
