@@ -449,7 +449,7 @@ def _begins_by_memory() -> Iterator[None]:
     with (
         replaced(LocalQueue, "young", begins),
         replaced(PopSelector, "worth_logging", worth),
-        replaced(SubscriptionRegistry, "start", lambda _: lambda *_: None),
+        replaced(SubscriptionRegistry, "tracked", lambda _: lambda *_: None),
     ):
         yield
 

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import islice, pairwise
 from unittest.mock import patch
 
 import raft.group
+from broker.metadata.state import GroupState
 from tests.sim.bug import Bug, replaced
 from tests.sim.planted import BUGS
 from tests.spec.planted import PLANTED
 from tests.twins import actions as a
 from tests.twins import events as e
 from tests.twins.generator import draw_program
+from tests.twins.journal import Occurrence
 from tests.twins.program import Layout, Program, Service, Step
 from tests.twins.stage import Stage
 from tests.twins.verdict import judge
@@ -70,13 +72,11 @@ NEEDS: dict[str, Need] = {
     "disk: a sync does nothing": POWER_LOSS,
     "driver: log written without a sync": POWER_LOSS,
     "driver: hard state written without a sync": both(POWER_LOSS, lambda p: p.layout.replication == "raft"),
-    "dispatch: a restart skips an entry": step(e.RollingRestart),
     "dispatch: a leader skips its own offsets": step(a.Send, ("push",)),
     "admission: no scan of the tail": LOST_RESPONSES,
     "admission: no duplicate check": LOST_RESPONSES,
     "admission: responds before the commit": ISOLATION,
     "client: a reader drops a message": step(a.Backlog, ("push", "ordered push"), count=(20,)),
-    "client: repeats with new numbers": LOST_RESPONSES,
     "transactions: a commit leaves its half": step(a.Transaction, ending=("commit",)),
     "transactions: one node checks": both(step(a.Transaction, ending=("crash",)), lambda p: p.layout.groups > 1),
     "delays: progress is not in the entry": both(step(a.Send, by_level=(True,), delay_s=(5,)), step(e.RollingRestart)),
@@ -114,6 +114,13 @@ class CrashAfterExpiry(e.ExpireLog):
             await machine.start()
 
 
+class TakeSnapshots(e.Event):
+    """After a clean stop's snapshot comes only a leader's empty entry. After this one, a job's does."""
+
+    async def run(self, stage: Stage, occurrence: Occurrence) -> None:
+        await e.ExpireLog().take_snapshots(stage)
+
+
 def _program(layout: Layout, service: Service, *steps: Step) -> Program:
     return Program(layout, (service,), steps)
 
@@ -134,6 +141,10 @@ POWER_CUT = e.Outage(how="power", after_s=0.1)
 RESET = e.ResetConnections(after_s=0.02)
 
 RARE = {
+    "dispatch: a restart skips an entry": _sending_during(
+        Layout(), TakeSnapshots(), e.Outage(how="power", after_s=0.5)
+    ),
+    "client: repeats with new numbers": _sending_during(Layout(), e.SlowDisks(), RESET),
     "core: acknowledges before the write": _sending_during(RAFT, e.SlowDisks(spared="the leader"), POWER_CUT),
     "core: counts itself before its sync": _sending_during(RAFT, e.SlowDisks(spared="one follower"), POWER_CUT),
     "driver: a failed sync is tried again later": _sending_during(Layout(), e.Outage(how="fail syncs")),
@@ -225,9 +236,18 @@ def _lying_disks() -> AbstractContextManager[object]:
     return replaced(SimDisk, "__init__", make)
 
 
+@contextmanager
+def _without_id_window(bug: Patch) -> Iterator[None]:
+    """Otherwise a broker would recognize the repeats by their ids."""
+    with bug(), patch("broker.replica.GroupState", lambda window_ms: GroupState(window_ms=0)):
+        yield
+
+
 def _patch_of(bug: Bug) -> Patch:
     if bug.name == "disk: a sync does nothing":
         return _lying_disks
+    if bug.name == "client: repeats with new numbers":
+        return partial(_without_id_window, bug.patch)
     return bug.patch or partial(patch.object, raft.group, "RaftCore", bug.core_type)
 
 
