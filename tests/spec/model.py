@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from math import inf
 
@@ -501,11 +501,11 @@ class Model:
         sub.paused_after = sub.paused_at = inf
 
     def clone(self, source: Subscription, group: str) -> Subscription:
-        """Record a new group that has the offsets of one that is offline, but not its retries."""
+        """Record a new group that is owed what one that is offline is, but not its retries."""
         clone = self.subscriptions[group] = Subscription(group, source.source, source.tag, source.start, source.mode)
         clone.skipped = source.skipped
         unread = {number: debt for number, debt in source.owed.items() if debt == Debt(debt.message)}
-        clone.owed = {number: Debt(debt.message) for number, debt in unread.items()}
+        clone.owed = {number: replace(debt) for number, debt in source.owed.items() if not debt.is_in_retry_topic}
         for number, allowances in source.tolerated.items():
             clone.tolerated[number] = list(allowances)
         if source.mode in LITE and (len(unread) < len(source.owed) or any(source.tolerated.values())):
