@@ -154,7 +154,7 @@ class _Monitor(Protocol):
         """Note that the application takes no more messages."""
 
     def while_stuck(self) -> AbstractContextManager[None]:
-        """Note, during the block, that an async job was cancelled and may never end."""
+        """Note, during the block, that an async job has timed out and may never end."""
 
     def thread_is_lost(self) -> None:
         """Note that a job has timed out, and that its thread may never end."""

@@ -128,6 +128,7 @@ app = App(name="billing", shutdown_timeout=0)
 
 @app.task(timeout=0.2, retry=RetryPolicy(max_attempts=1))
 async def poll() -> None:
+    print("begun", file=sys.stderr)
     while True:
         try:
             await anyio.sleep(1)
@@ -159,6 +160,21 @@ def test_a_job_that_ignores_its_cancellation_gets_its_worker_replaced(mq, projec
                 expected = {each for each in expected if each not in line}
         finally:
             os.kill(first, signal.SIGKILL)  # the supervisor would wait 30 s more
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_stopping_worker_is_killed_when_only_such_a_job_is_left(mq, project: Path, backend: str, monkeypatch) -> None:
+    (project / "billing.py").write_text(STUBBORN.replace("timeout=0.2", "timeout=2"))
+    (project / "sitecustomize.py").write_text("from trimq.cli.workers import supervisor; supervisor.EXIT_S = 0.5")
+    monkeypatch.setenv("PYTHONPATH", str(project), prepend=os.pathsep)
+    options = ["-n", mq.namesrv, "--max-jobs", "100", "--loop", backend]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        assert any("trimq: consuming" in line for line in process.stderr)
+        client.send("billing-poll", {})
+        assert "begun\n" in process.stderr
+        process.terminate()
+        process.wait(60)
+        assert "does not exit, killing it" in process.stderr.read()
 
 
 def page(port: int, path: str) -> tuple[int, str]:

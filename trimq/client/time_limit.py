@@ -27,7 +27,7 @@ from trimq.client.timing import EventLoop
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["GRACE_MAX_S", "TimeLimit", "grace_s", "lift_time_limit", "until_given_up", "watch_blocks"]
+__all__ = ["GRACE_MAX_S", "TimeLimit", "grace_s", "lift_time_limit", "time_left_s", "until_given_up", "watch_blocks"]
 
 log = library_log(__name__)
 
@@ -116,6 +116,13 @@ def lift_time_limit(message: Received) -> None:
     attempt_of(message).has_time_limit = False
     if (timer := _timer.get(None)) is not None:
         timer.due = inf
+
+
+def time_left_s() -> float:
+    """Return how much of its time limit the calling handler has left."""
+    if (timer := _timer.get(None)) is None:
+        return inf
+    return 0.0 if timer.scope.cancel_called else max(0.0, timer.due - anyio.current_time())
 
 
 def until_given_up() -> anyio.CancelScope:

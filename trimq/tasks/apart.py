@@ -10,10 +10,12 @@ from typing import Final, NamedTuple
 import anyio
 import sniffio
 
+from trimq.client.time_limit import time_left_s
+
 __all__ = ["Cleanup", "run_apart"]
 
 STUCK_S: Final = 10.0
-"""A cancelled job that goes on for this long may never end: it waits for a thread, or catches its cancellations."""
+"""A job that outlasts its timeout by this much may never end: it waits for a thread, or catches its cancellations."""
 
 
 class Cleanup(NamedTuple):
@@ -115,7 +117,7 @@ async def _run_in_task_group(attempt: _Attempt, cleanup: Cleanup | None) -> None
 async def _wait_for_end(wait: Callable[[], Awaitable[object]], cleanup: Cleanup) -> None:
     """Wait for a cancelled job, and report it if it seems to go on for ever."""
     with anyio.CancelScope(shield=True):
-        with anyio.move_on_after(STUCK_S) as patience:
+        with anyio.move_on_after(time_left_s() + STUCK_S) as patience:  # a shutdown leaves it its time
             await wait()
         if patience.cancelled_caught:
             with cleanup.while_stuck():

@@ -86,8 +86,8 @@ class Report(msgspec.Struct):
 
     @property
     def is_done(self) -> bool:
-        """Whether it has reached a limit, and its jobs have ended or have had their time."""
-        return bool(self.limit) and (self.is_overdue or not self.is_busy)
+        """Whether it has to go, may not exit by itself, and its jobs have ended or have had their time."""
+        return bool(self.limit or (self.is_stopping and self.stuck)) and (self.is_overdue or not self.is_busy)
 
 
 def crowded_flag(folder: Path) -> Path:
@@ -164,14 +164,12 @@ class Reporter:
 
     @contextmanager
     def while_stuck(self) -> Iterator[None]:
-        """Such a job is like a lost thread, unless a shutdown has cancelled it: that waits for threads too."""
-        has_timed_out = not self.report.is_stopping
-        self._has_lost_thread |= has_timed_out
-        self.report.stuck += has_timed_out
+        self.thread_is_lost()
+        self.report.stuck += 1
         try:
             yield
         finally:
-            self.report.stuck -= has_timed_out
+            self.report.stuck -= 1
 
     def thread_is_lost(self) -> None:
         self._has_lost_thread = True
