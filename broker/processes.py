@@ -122,21 +122,22 @@ class _Child:
         try:
             async with trio.open_nursery() as nursery:
                 with trio.CancelScope(shield=True) as reading:  # so that its output never blocks its shutdown
-                    nursery.start_soon(self._wait, process, reading)
-                    with trio.CancelScope() as watchdog:
-                        await self._read(process.stdout, watchdog)
-                    if watchdog.cancelled_caught:
-                        log.error("a broker process hangs, killing it", extra={"nodeProcess": self._number})
-                        process.kill()
+                    watchdog = trio.CancelScope()
+                    nursery.start_soon(self._wait, process, watchdog, reading)
+                    await self._read(process.stdout, watchdog)
         finally:
             with trio.CancelScope(shield=True):
                 await process.stdin.aclose()
                 await process.stdout.aclose()
         return await process.wait()
 
-    async def _wait(self, process: trio.Process, reading: trio.CancelScope) -> None:
+    async def _wait(self, process: trio.Process, watchdog: trio.CancelScope, reading: trio.CancelScope) -> None:
         try:
-            await process.wait()
+            with watchdog:
+                await process.wait()
+            if watchdog.cancelled_caught:
+                log.error("a broker process hangs, killing it", extra={"nodeProcess": self._number})
+                process.kill()
         finally:
             process.terminate()
             with trio.move_on_after(STOP_S, shield=True):
