@@ -5,7 +5,7 @@ committed offsets are read before each event. No acknowledged message may be ski
 come again. A group has one member whenever they are read, because two may both have a queue during a rebalance.
 
 A C++ member that loses a queue and regains it can stop reading, with Apache's brokers too. Here that can follow each
-kill of another member, so one replacement is allowed per kill, and the published result counts them.
+kill of another member, so it may be replaced right after a kill, and the published result counts them.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ class Group:
     """For each reading, the event that followed, the number of deliveries before it, and the committed offsets."""
     stuck: str = ""
     """What it failed to do in time. It is not waited for again."""
-    killed: int = 0
+    has_lost_member: bool = False
+    """Whether the last event killed a member."""
     replaced: int = 0
 
     def join(self, namesrv: str) -> None:
@@ -105,7 +106,8 @@ class Group:
 
     async def note_commits(self, mq: trimq.Client, event: str, namesrv: str) -> None:
         """Note where the group stands, once it has made progress."""
-        if "C++" in self.client.name and self.replaced < self.killed and not self.stuck:
+        may_stop, self.has_lost_member = self.has_lost_member and "C++" in self.client.name, False
+        if may_stop and not self.stuck:
             with trio.move_on_after(REPLACE_AFTER_S):
                 await self._note_progress(mq, event)
                 return
@@ -166,7 +168,7 @@ async def stall(kind: str, cluster: LocalCluster, groups: list[Group]) -> None:
     for group, member in zip(groups, first, strict=True):
         if kind != "leader":
             member.close()
-            group.killed += 1
+            group.has_lost_member = True
         if kind == "restart":
             group.join(cluster.namesrv_address)
     await trio.sleep(STALL_S)
