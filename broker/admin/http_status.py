@@ -194,7 +194,7 @@ def _of_replica(parts: Parts) -> list[Family]:
         gauge(
             "trimq_groups_subscribed_differently",
             "Consumer groups whose members have inconsistent subscriptions.",
-            len(members.conflicts),
+            members.count_differing(),
         ),
         gauge("trimq_client_ids_doubled", "Client ids that are in use by two consumers at once.", len(members.doubled)),
         gauge(

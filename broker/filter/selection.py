@@ -73,9 +73,12 @@ Selection: TypeAlias = "TagFilter | SqlFilter"
 
 def accepts(wanted: Selection, raw: bytes) -> bool:
     """Return whether a filter accepts a message with these properties."""
-    if wanted.codes is not None and tags_code(properties.get(raw, b"TAGS") or b"") not in wanted.codes:
-        return False
-    return wanted.test is None or wanted.test(raw)
+    if wanted.test is not None:
+        return wanted.test(raw)
+    if wanted.codes is None:
+        return True
+    tag = properties.get(raw, b"TAGS") or b""
+    return tags_code(tag) in wanted.codes and tag.decode("utf-8", "replace") in wanted.tags  # hashes may collide
 
 
 _EXPIRES: Final = properties.EXPIRES.encode()

@@ -8,11 +8,10 @@ groups that changed.
 Subscriptions are kept per member. Two members of one group with different subscriptions each get what they subscribed
 to, and the table reports the difference (`conflicts`). In RocketMQ, the latest heartbeat silently wins.
 
-This module detects two **mistakes that silently lose messages**. Queues are assigned to the members of a group by
+This module detects two **mistakes that keep messages from their consumers**. Queues are assigned to the members of a group by
 client id, so:
 
-- If two members subscribe differently, each queue delivers only what its current owner subscribed to, and the other
-  messages are skipped permanently.
+- If two members subscribe differently, a queue waits at a message that its current owner has not subscribed to.
 - If two processes use one client id, both read the same queues, and other queues have no consumer.
 
 RocketMQ reports neither. trimq logs each once, counts it, and rejects it if `strictSubscription=true` is set.
@@ -39,6 +38,7 @@ __all__ = [
     "DuplicateClientIds",
     "ProducerMember",
     "Wanted",
+    "describe",
     "differences",
     "wanted_of",
 ]
@@ -93,13 +93,13 @@ def differences(members: Mapping[str, Mapping[str, tuple[str, str]]]) -> dict[st
     topics = sorted({topic for wanted in members.values() for topic in wanted})
     found: dict[str, tuple[str, ...]] = {}
     for topic in topics:
-        declared = {_describe(wanted.get(topic)) for wanted in members.values()}
+        declared = {describe(wanted.get(topic)) for wanted in members.values()}
         if len(declared) > 1:
             found[topic] = tuple(sorted(declared))
     return found
 
 
-def _describe(wanted: tuple[str, str] | None) -> str:
+def describe(wanted: tuple[str, str] | None) -> str:
     if wanted is None:
         return NOT_SUBSCRIBED
     kind, expression = wanted

@@ -66,4 +66,4 @@ def test_consumer_groups_that_miss_messages_or_members_are_named() -> None:
     assert not list(of_consumers([group(), group(behind=9), group(consumers=0), group("CID_RMQ_SYS_X", 0, 9)]))
     assert [each.what for each in of_consumers([group(consumers=0, behind=9)])] == ["consumer group g has no consumers"]
     found = list(of_consumers([group("g", 2, 0, "members subscribe differently to T")]))
-    assert [each.what for each in found] == ["g receives only some of its messages"]
+    assert [each.what for each in found] == ["messages of g may wait for another member"]

@@ -17,6 +17,7 @@ from trimq.remoting.client import open_remoting_client
 FILTERS = {
     "tags": (Tag("paid"), Tag("paid || refunded")),
     "everything": (Tag("paid"), Tag()),
+    "equal hashes": (Tag("paid || sFfunded"), Tag("paid || refunded")),
     "conditions": (Sql("kind = 'paid'"), Sql("kind <> 'viewed'")),
 }
 
@@ -87,6 +88,57 @@ def test_what_only_one_member_accepts_is_owed_until_it_has_run(event, mode):
 
     scenario()
     assert sorted(finished, key=int) == [str(number) for number in range(12)]
+
+
+@pytest.mark.parametrize("mode", ["push", "pop"])
+@pytest.mark.parametrize("lacks", ["the tag", "the topic"])
+def test_a_retry_goes_to_a_member_that_accepts_it(lacks, mode):
+    at_old, finished = [], []
+
+    async def old_handler(message):
+        at_old.append(message.text)
+
+    async def new_handler(message):
+        if message.attempt == 1:
+            raise Retry(after=timedelta(seconds=20))
+        finished.append(message.text)
+
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        narrow, wide = FILTERS["tags"]
+        await mq.admin.create_topic("other", queues=1)
+        topic = "t" if lacks == "the tag" else "other"
+        async with cluster.connect() as later, running(later, mode, new_handler, filter=wide, start=Start.FIRST):
+            await mq.send("t", "text", tag="refunded")
+            await trio.sleep(5)
+            async with running(mq, mode, old_handler, topic, filter=narrow):  # its id gets the retry queue
+                await trio.sleep(40)
+            await trio.sleep(45)
+
+    scenario()
+    assert (at_old, finished) == ([], ["text"])
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_what_differing_conditions_have_skipped_is_there_after_a_reset(mode):
+    async def ignore(message):
+        pass
+
+    @in_cluster(groups=1, property_filter=True)
+    async def scenario(cluster, mq):
+        narrow, wide = FILTERS["conditions"]
+        async with (
+            cluster.connect() as other,
+            running(mq, mode, ignore, filter=wide, start=Start.FIRST),
+            running(other, mode, ignore, filter=narrow, start=Start.FIRST),
+        ):
+            await trio.sleep(5)
+            await mq.send("t", "text", properties={"kind": "viewed"})
+            await trio.sleep(35)
+        await mq.admin.reset("g", "t", to=Start.FIRST)
+        assert [message.text for message in await drain(mq, mode)] == ["text"]
+
+    scenario()
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -159,7 +159,7 @@ class SimpleConsumer(Consumer):
     "then", ["polls", "polls after a transfer", "polls after a restart", "narrows", "unregisters", "dies"]
 )
 @pytest.mark.parametrize("places", [(0, 0), (0, 1), (1, 0), (1, 2)])
-def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then):
+def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then, caplog):
     """Place 0 is the leader."""
 
     @in_cluster(Setup(nodes=3), groups=1)
@@ -184,6 +184,9 @@ def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then)
         if "restart" in then:
             narrow, wide = await join(places[0], "narrow"), await join(places[1], "wide", "A || B")
         assert await narrow.take("A") == []
+        if 0 in places and "after" not in then:  # the doctor asks the leader for its members
+            assert "members subscribe differently to t: A / A || B" in [each.seen for each in await mq.admin.diagnose()]
+        assert "have different subscriptions" in caplog.text
         if then.startswith("polls"):
             assert await wide.take("A || B") == [b"B", b"A"]
         elif then == "narrows":

@@ -292,7 +292,7 @@ def of_consumers(groups: Sequence[Summary], tasks: Container[str] = ()) -> Itera
                 own = "give each client a unique id (instance name)"
                 yield Finding(f"clients of {group.group} share an id", warning, f"{own}; {command}")
             else:
-                yield Finding(f"{group.group} receives only some of its messages", warning, command)
+                yield Finding(f"messages of {group.group} may wait for another member", warning, command)
         if group.behind and not group.consumers:
             waiting = f"its backlog is {plural(group.behind, 'message')}"
             command = f"trimq job list {quote(group.group)}" if group.group in tasks else command

@@ -173,7 +173,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "A consumer group is missing some of its messages. See `trimq group list`."
+          summary: "A consumer group's members have different filters or the same id, so some of its messages wait. See `trimq group list`."
       - alert: TrimqTierUnavailable
         expr: trimq_tier_away > 0
         for: 2m

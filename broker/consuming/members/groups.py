@@ -45,6 +45,7 @@ from broker.log.requests import Refused
 from broker.metadata.clients import NOT_SUBSCRIBED, ClientTable
 from broker.metadata.groups import settings_of
 from broker.metadata.locks import LockLeases
+from broker.metadata.member_filters import MEMBER_FILTERS, described
 from broker.metadata.ops import LocksPut, MembersPut, Op, queue_of, tid_of
 from broker.metadata.row_kinds import LOCK_SILENCE, MEMBER_SILENCE
 from broker.metadata.state import GroupState
@@ -58,7 +59,7 @@ from trimq.wire.codes import RequestCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
 from trimq.wire.headers.client import UnregisterClientHeader
 
-__all__ = ["INHERIT_S", "PERIOD_S", "Departures", "GroupMembers", "Leases"]
+__all__ = ["INHERIT_S", "PERIOD_S", "Departures", "GroupMembers", "Leases", "warn_of_conflict"]
 
 
 log = logging.getLogger(__name__)
@@ -206,6 +207,14 @@ class Departures:
             if when >= since:
                 return
             del self._departed[key]
+
+
+def warn_of_conflict(group: str, subscriptions: Mapping[str, tuple[str, ...]]) -> None:
+    log.warning(
+        "members of a consumer group have different subscriptions, so messages that only some subscribe "
+        "to wait in the queues of the others: give every member the same subscriptions",
+        extra={"group": group, "subscriptions": subscriptions},
+    )
 
 
 class GroupMembers(Component):
@@ -381,11 +390,7 @@ class GroupMembers(Component):
         found = self._clients.consumer_group(group)
         conflicts = found.conflicts() if found is not None else {}
         if conflicts and self._conflicts.get(group) != conflicts:
-            log.warning(
-                "members of a consumer group have different subscriptions, so messages that only some subscribe "
-                "to wait in the queues of the others: give every member the same subscriptions",
-                extra={"group": group, "subscriptions": conflicts},
-            )
+            warn_of_conflict(group, conflicts)
             for listener in self.on_conflict:
                 listener()
         if conflicts:
@@ -398,6 +403,17 @@ class GroupMembers(Component):
         """Consumer group → topic → the conflicting subscriptions of its members."""
         self._update_conflicts()
         return self._conflicts
+
+    def differences(self, group: str) -> Mapping[str, tuple[str, ...]]:
+        """Like `conflicts` for one group, with the logged filters of members that are connected elsewhere."""
+        info = self._state.groups.get(group)
+        rows = {} if info is None else self._state.tables.rows.of_group(MEMBER_FILTERS, info.gid)
+        return {topic: described(filters) for (_, topic), filters in rows.items()} | {**self.conflicts.get(group, {})}
+
+    def count_differing(self) -> int:
+        """Return the number of consumer groups that have `differences`."""
+        logged = (self._state.groups.by_id.get(gid) for gid, _ in self._state.tables.rows.keys(MEMBER_FILTERS))
+        return len({*self.conflicts, *(group.name for group in logged if group is not None)})
 
     def _update_conflicts(self) -> None:
         while self._outdated:
@@ -425,7 +441,7 @@ class GroupMembers(Component):
         """Return warnings about a consumer group for operators, one sentence each."""
         declared = [
             f"members subscribe differently to {topic}: {' / '.join(texts)}"
-            for topic, texts in self.conflicts.get(group, {}).items()
+            for topic, texts in self.differences(group).items()
         ]
         found = self._clients.consumer_group(group)
         ids = {each for each in self._doubled if len(found.with_id(each)) > 1} if found is not None else set()

@@ -9,7 +9,7 @@ filters that differ, so that they also count at a replica which a member has not
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -17,22 +17,24 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.consuming.members.groups import INHERIT_S
+from broker.consuming.members.groups import INHERIT_S, warn_of_conflict
 from broker.consuming.members.pollers import Pollers
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection, accepts
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
-from broker.metadata.member_filters import MEMBER_FILTERS, MemberFilter
+from broker.metadata.member_filters import MEMBER_FILTERS, MemberFilter, described
 from broker.metadata.ops import LEVEL_8
+from broker.metadata.topics import retried_topic
 from broker.server.request import client_of
 from broker.slices import Sliced
 from broker.store.pulls import Found
+from trimq.message.names import retry_topic
 from trimq.message.record import RecordHead, iter_records
 from trimq.message.tags import TagFilter
 
 if TYPE_CHECKING:
     from broker.consuming.members.groups import GroupMembers
     from broker.log.admission import Admission
-    from broker.metadata.clients import ClientTable
+    from broker.metadata.clients import ClientTable, Consumer
     from broker.metadata.subscriptions import Subscription
     from broker.metadata.tables import Tables
     from trimq.remoting.server import ReplyTo
@@ -40,12 +42,19 @@ if TYPE_CHECKING:
 __all__ = ["Claim", "Contest", "OtherFilters", "filters_of"]
 
 LOG_EVERY_S: Final = 1.0
+_NOTHING: Final = TagFilter("", (), frozenset())
 
 
 def filters_of(tables: Tables, gid: int, topic: str, subscription: Subscription, cache: FilterCache) -> list[Selection]:
     """Return the valid filters with which a group reads a topic. It is owed what any of them accepts."""
     logged = tables.rows.get(MEMBER_FILTERS, (gid, topic))
     return _compiled(logged or [MemberFilter(subscription.expression, subscription.expression_type, "")], cache)
+
+
+def _filter_of(member: Consumer, topic: str) -> list[MemberFilter]:
+    """Return the filter in a member's heartbeat, or none if it does not read the topic."""
+    wanted = member.subscriptions.get(topic)
+    return [] if wanted is None else [MemberFilter(wanted.expression, wanted.expression_type, member.client_id)]
 
 
 def _compiled(filters: Iterable[MemberFilter], cache: FilterCache) -> list[Selection]:
@@ -77,14 +86,30 @@ class OtherFilters(Component):
         members.on_conflict.append(lambda: self._wake.set())
         members.on_left.append(lambda group, client: self._pollers.left(group, client))
 
-    def contest(self, group: str, topic: str, own: Selection, *, puller: ReplyTo | None = None) -> Contest | None:
+    def contest(self, group: str, topic: str, own: Selection) -> Contest | None:
         """Return None unless the group's members share messages, and some accept what this read's filter drops."""
         if own is ALL or not (in_use := self._in_use(group, topic, own.expression)):
             return None
-        if puller is not None and self._only_looks(group, puller):
-            return None
         others = _compiled((each for each in in_use if each.expression != own.expression), self._filters)
         return Contest(own, others) if others else None
+
+    def contest_of_pull(self, group: str, topic: str, own: Selection, puller: ReplyTo) -> Contest | None:
+        """Like `contest`. In the retry topic, the filters for each message's original topic decide."""
+        if group in self._members.in_conflict and topic == retry_topic(group):
+            return self._contest_of_retries(group, puller)
+        contest = self.contest(group, topic, own)
+        return None if contest is None or self._only_looks(group, puller) else contest
+
+    def _contest_of_retries(self, group: str, puller: ReplyTo) -> Contest | None:
+        live = self._clients.consumer_group(group)
+        member = None if live is None else live.members.get(puller)
+        if member is None or not member.declared:
+            return None
+        by_topic = {}
+        for topic in self._members.conflicts.get(group, ()):
+            own = _compiled(_filter_of(member, topic), self._filters) or [_NOTHING]
+            by_topic[topic.encode()] = Contest(own[0], _compiled(self._of_members(group, topic, ()), self._filters))
+        return _RetryContest(ALL, (), by_topic)
 
     def differ(self, group: str, topic: str) -> bool:
         return bool(self._in_use(group, topic))
@@ -122,12 +147,9 @@ class OtherFilters(Component):
         connected = [] if live is None else [each for each in live.members.values() if each.declared]
         found = self._pollers.filters(group, topic)
         known = {each.client for each in found}
-        found += [
-            MemberFilter(wanted.expression, wanted.expression_type, member.client_id)
-            for member in connected
-            if member.client_id not in known and member.message_model != "BROADCASTING" and not member.is_stopped
-            if (wanted := member.subscriptions.get(topic)) is not None
-        ]
+        for member in connected:
+            if member.client_id not in known and member.message_model != "BROADCASTING" and not member.is_stopped:
+                found += _filter_of(member, topic)
         known.update(member.client_id for member in connected)
         return found + [each for each in logged if each.client not in known and self._may_be_alive(group, each.client)]
 
@@ -176,6 +198,8 @@ class OtherFilters(Component):
         logged = tables.rows.get(MEMBER_FILTERS, place) or ()
         if (in_use := self._differing(name, topic, logged)) != logged:
             self._admission.put_ops([MEMBER_FILTERS.put(place, in_use) if in_use else MEMBER_FILTERS.delete(place)])
+            if in_use and name not in self._members.in_conflict:  # otherwise their heartbeats have shown it
+                warn_of_conflict(name, {topic: described(in_use)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,3 +233,14 @@ class Contest:
             if claim is Claim.TAKE:
                 taken.append(data[head.at : head.at + head.size])
         return Found(found.next_offset, len(taken), taken, len(data) - sum(map(len, taken))), False
+
+
+@dataclass(frozen=True, slots=True)
+class _RetryContest(Contest):
+    """A retry has matched before, so it is never skipped. It waits if only another member has its handler."""
+
+    by_topic: Mapping[bytes, Contest]
+
+    def claim(self, head: RecordHead) -> Claim:
+        contest = self.by_topic.get(retried_topic(head))
+        return Claim.STOP if contest is not None and contest.claim(head) is Claim.STOP else Claim.TAKE

@@ -464,11 +464,12 @@ class PopSelector(Component):
         """Return whether to log the group's position in a queue that yielded no messages.
 
         A group's start is logged in every queue, even an empty one, so that the next pop does not skip
-        messages sent in between. Ranges that a filter skips are logged only once they are large.
+        messages sent in between. Ranges that a filter skips are logged only once they are large, unless other
+        members' filters had a say, which a later pop with the same filter cannot rely on.
         """
         if part.skipped or part.obsolete or part.parked or part.cursor.committed is None:
             return True
-        if part.next == part.start or part.returned:
+        if part.next == part.start or part.returned or wait.contest is not None:
             return part.next > part.start
         wanted = wanted_of(wait, part)
         self._skipped[part.gid, part.key, wanted.expression] = (part.start, part.next)

@@ -425,7 +425,7 @@ class PullProcessor(Component):
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
             return
-        pull.contest = self._other_filters.contest(pull.group, pull.topic, pull.filter, puller=pull.reply)
+        pull.contest = self._other_filters.contest_of_pull(pull.group, pull.topic, pull.filter, pull.reply)
         if pull.contest is not None and pull.is_stopped:
             self._wait_for_other_member(pull, may_hold)
             return
