@@ -8,8 +8,8 @@ groups that changed.
 Subscriptions are kept per member. Two members of one group with different subscriptions each get what they subscribed
 to, and the table reports the difference (`conflicts`). In RocketMQ, the latest heartbeat silently wins.
 
-This module detects two **mistakes that keep messages from their consumers**. Queues are assigned to the members of a group by
-client id, so:
+This module detects two **mistakes that keep messages from their consumers**. Queues are assigned to the members
+of a group by client id, so:
 
 - If two members subscribe differently, a queue waits at a message that its current owner has not subscribed to.
 - If two processes use one client id, both read the same queues, and other queues have no consumer.
