@@ -293,11 +293,15 @@ def test_a_failover() -> None:
 
 
 @pytest.mark.trio
-async def test_a_job_of_a_waiting_pop(autojump_clock: MockClock) -> None:
+@pytest.mark.parametrize(("running", "bound"), [(0, 5_350), (8, 5_050)])
+async def test_a_job_of_a_waiting_pop(autojump_clock: MockClock, running: int, bound: int) -> None:
     """Counts a pop of 8 queues, a send and an acknowledgement, in the client and a broker without replicas."""
     async with open_local() as (_, user, _world):
         await create(user, "T", 8)
         consumer = PopUser(user, "g", "T")
+        for queue in range(running):
+            await user.send("T", bytes(100), queue=queue)
+            assert await consumer.pop()
 
         async def work() -> None:
             (popped,) = await consumer.pop(hold_ms=10_000)
@@ -309,7 +313,7 @@ async def test_a_job_of_a_waiting_pop(autojump_clock: MockClock) -> None:
                     nursery.start_soon(work)
                     await trio.sleep(0.001)
                     await user.send("T", bytes(100), queue=number % 8)
-    assert found["calls"] / ALONE < 5_350
+    assert found["calls"] / ALONE < bound
 
 
 @pytest.mark.parametrize(("rate", "bound"), [(30, 2.05), (200, 1.2)])

@@ -244,7 +244,7 @@ class PopSelector(Component):
             if unwritten and queue.key not in unwritten and not wait.by_priority:  # it was held for lack of others
                 continue
             cursor = self._cursors.at(gid, queue.key)
-            if cursor.committed == queue.pending_end() and not (cursor.unfinished or cursor.holder):
+            if cursor.has_delivered(queue.pending_end()) and cursor.unfinished < IN_FLIGHT_MAX and not cursor.holder:
                 continue
             can_wait = record is not None and _has_fixed_start(record, cursor, queue)
             if is_full and can_wait:

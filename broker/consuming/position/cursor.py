@@ -317,6 +317,11 @@ class Cursor:
         """Like `next`, but at least `first`, and after an offset that a member has committed and the log lacks yet."""
         return max(first, self.next, self._all.newest_offset(self.gid, self.key))
 
+    def has_delivered(self, end: int) -> bool:
+        """Return whether every message before `end` is finished, or in flight under a lease that has no order."""
+        leases, committed = self._leases, self.committed
+        return committed is not None and max(leases.next, committed) == end and not (leases.ready or leases.ordered)
+
     @property
     def floor(self) -> int:
         """The lowest offset that has a lease."""
