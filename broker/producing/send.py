@@ -97,7 +97,7 @@ class SendProcessor(Component):
             else:
                 self._admit(head, request, response)
         except Refused as refused:
-            self._counters.refused(refused.remark)
+            self._counters.refused(refused.remark, refused.code)
             raise
         return None
 
@@ -240,7 +240,7 @@ class AtomicProcessor(Component):
         try:
             self._admit(request, reply)
         except Refused as refused:
-            self._counters.refused(refused.remark)
+            self._counters.refused(refused.remark, refused.code)
             raise
         return None
 

@@ -16,6 +16,7 @@ from broker.histogram import Latencies
 from broker.metadata.state import Deleted
 from trimq.message.names import is_system_group, is_system_topic
 from trimq.prometheus import Family
+from trimq.wire.codes import ResponseCode
 
 __all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Rates", "counted"]
 
@@ -95,7 +96,9 @@ class Counters:
             for key in [key for key in shares if key[0] in topics or key[1] in groups]:
                 self.forgotten[name] = self.forgotten.get(name, 0) + shares.pop(key)
 
-    def refused(self, remark: str) -> None:
+    def refused(self, remark: str, code: int | None = None) -> None:
+        if code == ResponseCode.OUT_OF_SEQUENCE:  # it has a counter of its own, and relays cause it on purpose
+            return
         self.put_refused += 1
         self.last_refusal = remark[:_REMARK_MAX]
 

@@ -105,7 +105,7 @@ class OnceProcessor(Component):
         except StillCounting:
             raise
         except Refused as refused:
-            self._counters.refused(refused.remark)
+            self._counters.refused(refused.remark, refused.code)
             raise
         return None
 
