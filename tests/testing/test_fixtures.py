@@ -11,6 +11,7 @@ import pytest
 
 import trimq
 import trimq.blocking
+from trimq.app import App
 from trimq.standalone import BrokerThread
 
 
@@ -114,6 +115,18 @@ def test_noticed(mq_app):
     with pytest.raises(JobFailed):
         bill.blocking.send().result(timeout=30)
 """
+
+
+def test_an_app_ignores_the_authority_of_the_real_cluster(request, monkeypatch):
+    monkeypatch.setenv("TRIMQ_CA", "missing.pem")
+    app = App(name="shop")
+
+    @app.task
+    def double(number: int) -> int:
+        return 2 * number
+
+    request.getfixturevalue("mq_app")(app)
+    assert double.blocking.send(2).result() == 4
 
 
 def test_a_task_that_raises_fails_the_test_unless_that_reads_its_result(tmp_path):

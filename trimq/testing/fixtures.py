@@ -132,6 +132,8 @@ def mq_app(
     if "transactional_db" in request.fixturenames:  # pytest-django must empty the database after the last job
         request.getfixturevalue("transactional_db")
     monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)  # for clients that handlers open themselves
+    if "tls_certificate" not in _option(request, "broker", {}):
+        monkeypatch.delenv("TRIMQ_CA", raising=False)  # it is for the broker that NAMESRV_ADDR had named
     with ExitStack() as stack:
         yield lambda app, **options: stack.enter_context(open_service(app, mq.namesrv, **options))
 
