@@ -152,7 +152,7 @@ def test_two_relays_on_one_outbox_do_no_harm(backend: str, namesrv: str, fresh: 
     run(backend, body)
 
 
-def test_a_refused_row_is_set_aside_and_blocks_no_others(namesrv: str, fresh: Names, tmp_path: Path) -> None:
+def test_a_refused_row_is_set_aside_and_blocks_no_others(namesrv: str, fresh: Names, tmp_path: Path, caplog) -> None:
     topic, path = fresh("orders"), tmp_path / "shop.db"
     with closing(shop(path)) as db:
         order(db, topic, "1")
@@ -164,6 +164,7 @@ def test_a_refused_row_is_set_aside_and_blocks_no_others(namesrv: str, fresh: Na
             (row,) = outbox.failed(db)
             assert (row.id, row.topic, row.body) == (bad, "SELF_TEST_TOPIC", b"2")
             assert "reserved" in row.error
+            assert [(each.id, each.error) for each in caplog.records if each.levelname == "ERROR"] == [(bad, row.error)]
             with db:
                 outbox.forget(db, row.number, retry=True)
             relay.drain(timeout=15)

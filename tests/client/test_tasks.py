@@ -23,6 +23,7 @@ from tests.spec.deployment import SECRET, SEGMENT_BYTES, Deployment, Setup
 from trimq import DeadLetter, Received, RetryPolicy, Start, outbox
 from trimq.admin.accounts import rights_of
 from trimq.admin.doctor import examine_with
+from trimq.admin.replica_groups import stats_at
 from trimq.app import App, JobFailed, injected
 from trimq.cli.workers.pages import WorkerStatus
 from trimq.cli.workers.report import Reporter
@@ -772,6 +773,30 @@ async def test_a_relay_keeps_its_promises_after_a_deletion_and_on_a_full_disk(cl
                 await trio.sleep(70)
                 disk.capacity *= 100
                 assert await result_of(bill.job(repeat), 60) == Invoice(1, Decimal(2))
+
+
+@pytest.mark.parametrize("options", [{}, {"priorities": 3}, {"ordered": True}], ids=str)
+def test_relays_that_predate_a_task_leave_its_job_to_its_first_worker(options):
+    @in_cluster(groups=1, auto_create_topic=True)
+    async def scenario(cluster, mq):
+        app, bill, billed = shop(cluster.connect, **options)
+        message = bill.options(**({"order_key": "k"} if "ordered" in options else {})).message
+        with TemporaryDirectory() as folder, closing(sqlite3.connect(path := f"{folder}/shop.db")) as db:
+            async with App(cluster.connect).relay(path), App(cluster.connect).relay(path):
+                with db:
+                    outbox.put(db, message(1))
+                await trio.sleep(5)
+                async with app.open():
+                    await trio.sleep(5)
+                    for order in range(2, 10):
+                        with db:
+                            outbox.put(db, message(order))
+                        await trio.sleep(0.3)
+                    await trio.sleep(5)
+        assert sorted(billed) == list(range(1, 10))
+        assert (await stats_at(mq.admin.session, "broker-a"))["putMessageFailedTimes"] == "0"
+
+    scenario()
 
 
 @in_cluster(groups=1)

@@ -64,13 +64,16 @@ def _outbox_at(database: str | None) -> Any:  # Any: an address, or a Django con
     from trimq.tasks.integrations import uses_django
 
     found: Any = database
+    aliases = ""
     if uses_django():
         from django.db import connections
 
         if (alias := database or "default") in connections:
             found = connections[alias]
+        else:
+            aliases = f", and Django's databases are {', '.join(connections)}"
     if found is None:
         fail("pass --database, or set TRIMQ_OUTBOX", 2)
     if isinstance(place := database_at(found), Sqlite) and not Path(place.name).is_file():
-        fail(f"the SQLite file {place.name} does not exist", 2)
+        fail(f"the SQLite file {place.name} does not exist{aliases}", 2)
     return found

@@ -43,6 +43,7 @@ __all__ = [
     "MIN_OFFSET",
     "MSG_REGION",
     "MSG_TYPE",
+    "NEEDS_PRIORITIES",
     "ORIGIN",
     "ORIGIN_MESSAGE_ID",
     "PGROUP",
@@ -127,6 +128,8 @@ RETRIED_DLQ: Final = "__RETRIED_DLQ"
 """A trimq extension, in the copies of a dead letter that another group has failed: the topic that it was read from."""
 FIRST_STORED: Final = "__FIRST_STORED_MS"
 """A trimq extension: the store time of the original, in an imported message of a compacted topic."""
+NEEDS_PRIORITIES: Final = "needsPriorities"
+"""Marks a job whose task has priorities, so that an outbox's relay does not create its topic as a plain one."""
 LATEST_FOR: Final = "__LATEST_FOR"
 """A trimq extension, in a cron schedule: the consumer group that runs only its latest occurrence."""
 MSG_TYPE: Final = "MSG_TYPE"

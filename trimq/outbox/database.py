@@ -64,7 +64,7 @@ def run(db: Connection, statement: str, *values: object) -> Any:  # Any: a curso
         return cursor.execute(statement, values)
     if is_async(db):
         raise _async_error()
-    if not hasattr(db, "cursor"):
+    if not callable(getattr(db, "cursor", None)):
         raise BadRequest(
             f"{type(db).__name__} is not a database connection",
             advice="pass a sqlite3, psycopg or Django connection",

@@ -51,6 +51,7 @@ from trimq.errors import (
 from trimq.logs import library_log
 from trimq.message.keys import place_key
 from trimq.message.names import LOGICAL_GROUP, OUTBOX_GROUP, check_topic
+from trimq.message.properties import NEEDS_PRIORITIES
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
 from trimq.outbox.database import Connection, Sqlite, database_at
@@ -120,6 +121,23 @@ class _Outage:
     def _log(self, level: int, event: str, **facts: str) -> None:
         self._logged_at = anyio.current_time()
         log.log(level, event, extra={"path": self._name, **facts, "waited_s": round(self._logged_at - self._began)})
+
+
+def _log_if_failed(row: Row, error: str | None) -> None:
+    if error is not None:
+        log.error(
+            "the outbox has set a rejected row aside: list it with outbox.failed, and retry it with outbox.forget",
+            extra={"topic": row.message.topic, "id": row.message.id, "error": error},
+        )
+
+
+def _check_may_create_topic(row: Row) -> None:
+    """A send creates a plain topic, with which the workers of a task with priorities cannot start."""
+    if NEEDS_PRIORITIES in row.message.properties:
+        raise NoRoute(
+            f"topic {row.message.topic!r} of a task with priorities does not exist",
+            advice="start a worker or a relay that has this task",
+        )
 
 
 class Relay:
@@ -229,7 +247,7 @@ class Relay:
                 "the queue of an unconfirmed batch no longer exists: its rows are sent again, and may be duplicates",
                 extra={"queue": str(batch.queue), "ids": " ".join(row.message.id for row in batch.rows)},
             )
-            await self._write(batches.refused, batch, None)
+            await self._refuse(batch, None)
 
     def _new_pid(self) -> str:
         return f"{self._instance.rng.getrandbits(64):016x}"
@@ -254,6 +272,15 @@ class Relay:
                 outage.end()
                 return result
             await anyio.sleep(RETRY_S)
+
+    async def _end_rows(self, ended: Sequence[tuple[Row, str | None]]) -> None:
+        await self._write(batches.end_rows, ended)
+        for row, error in ended:
+            _log_if_failed(row, error)
+
+    async def _refuse(self, batch: Batch, error: str | None) -> None:
+        await self._write(batches.refused, batch, error)
+        _log_if_failed(batch.rows[0], error)
 
     async def _next(self) -> Batch | None:
         """Choose the rows, queue and sequence of the next batch, and commit that choice."""
@@ -336,7 +363,7 @@ class Relay:
         async with anyio.create_task_group() as tasks:
             for row in chosen:
                 tasks.start_soon(send, row)
-        await self._write(batches.end_rows, ended)
+        await self._end_rows(ended)
         if failures:  # the other topics get as much time as this attempt may have taken
             self._postpone(head.message.topic, failures[0], anyio.current_time() - started)
         return True
@@ -375,7 +402,9 @@ class Relay:
                 started = anyio.current_time()
                 try:
                     check_topic(topic)
-                    route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
+                    route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
+                    if not exists:
+                        _check_may_create_topic(row)
                     if route.keys.awaited or not route.write_queues or self._is_unowned(route, row):
                         route = await self._instance.routes.refresh(topic) or route
                     await self._check_routable(route, row)
@@ -383,7 +412,7 @@ class Relay:
                         route = await self._reachable(route, row)
                     return route, rows[at:]
                 except BadName as error:  # earlier releases let `put` store such a row
-                    await self._write(batches.end_rows, [(row, str(error))])
+                    await self._end_rows([(row, str(error))])
                 except NoRoute as error:
                     self._postpone(topic, error, anyio.current_time() - started)
         if self._unroutable:
@@ -450,7 +479,7 @@ class Relay:
             for row in batch.rows:
                 check_flag(row.message.flag)
         except BadRequest as error:  # earlier releases let `put` store such a row, and could not send its batch
-            await self._write(batches.refused, batch, str(error) if len(batch.rows) == 1 else None)
+            await self._refuse(batch, str(error) if len(batch.rows) == 1 else None)
             return
         stream, again = stream_of(batch.queue), again or batch.restored
         if batch.queue.group == LOGICAL_GROUP:
@@ -480,7 +509,7 @@ class Relay:
         elif rejects_message(response) or response.code in _REFUSED_HERE:
             # An attempt whose response was lost may have been stored. The next offer finds that out.
             self._confirmed.pop(stream, None)
-            await self._write(batches.refused, batch, await self._final_error(batch, response, group))
+            await self._refuse(batch, await self._final_error(batch, response, group))
         else:
             raise refusal(response, group)
 

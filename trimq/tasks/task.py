@@ -25,6 +25,7 @@ from trimq.client.waits import waiting_for_handler
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import RESULTS_SUFFIX
+from trimq.message.properties import NEEDS_PRIORITIES
 from trimq.tasks.arguments import Arguments, Codec
 from trimq.tasks.resources import Resources
 from trimq.tasks.results import JobFailed, Outcome, is_final, result_message
@@ -414,6 +415,7 @@ class _Sender(Generic[P]):
         fields: MessageFields = {**self._fields, "content_type": JSON}
         if task.settings.priorities is not None:
             fields.setdefault("priority", 0)
+            properties[NEEDS_PRIORITIES] = "1"
         if isinstance(key := fields.get("idempotency_key"), str) and key.isprintable() and key:
             fields["keys"] = [as_message_key(key)]
         if task.has_results and self._wants_result:
