@@ -720,6 +720,22 @@ async def test_a_worker_at_its_limit_stays_until_its_acknowledgement_is_confirme
     assert (runs, (await mq.admin.lag("once")).messages) == ([1], 0)
 
 
+@in_cluster()
+async def test_a_result_in_doubt_does_not_wait_for_its_replica_group(cluster, mq):
+    await mq.admin.create_topic("bill", groups=["broker-a"])
+    app, bill, billed = shop(cluster.connect, ordered=True)
+    async with app.open():
+        await result_of(await bill.options(order_key="k").send(0))
+        cluster.sim.nodes[0].disks["broker-b"].stall("sync", 6)
+        for order in range(1, 9):
+            await bill.options(order_key="k").send(order)
+            await trio.sleep(0.5)
+        assert len(billed) < 9, "a result is on its way to broker-b"
+        await restart_with(cluster.sim, "broker-a")
+        await trio.sleep(60)
+        assert billed == list(range(9))
+
+
 @in_cluster(groups=1)
 async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     app, bill, billed = shop(cluster.connect)

@@ -124,8 +124,10 @@ class ResultWriter:
 
         A full disk costs the result, because only finished jobs may free it.
         """
-        message, backoff = result_message(self._topic, job, outcome), Backoff(self._client.instance.rng)
+        backoff = Backoff(self._client.instance.rng)
         while True:
+            # A repeated message would wait for the replica group that may have it. A second result does no harm.
+            message = result_message(self._topic, job, outcome)
             try:
                 with anyio.move_on_after(BRIEF_S if self._is_full else ATTEMPT_S, shield=True):
                     await self._declared.send(message)
@@ -138,7 +140,6 @@ class ResultWriter:
                     outcome = Outcome(
                         error=Failed.of_result(f"cannot be stored: {error.message}"), digest=outcome.digest
                     )
-                    message = result_message(self._topic, job, outcome)
                 elif self._is_full or is_final(error):
                     log.error("cannot store the result of a job", extra=facts)
                     return
