@@ -112,7 +112,7 @@ class Leftovers(Component):
         left: list[str] = []
         # Check deferred messages first, because they move from there into the topics.
         if [oldest for oldest in self._deferred() if await oldest() is not None]:
-            left.append("delayed messages, retries or undecided transactions are pending")
+            left.append("delayed messages, retries or undecided transactions are pending: see `trimq message delayed`")
         async for info in Sliced(self._state.topics.all(), size=32):
             if info.renumbers:
                 left += self._items.not_moved(info)
@@ -122,7 +122,7 @@ class Leftovers(Component):
                 queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
                 unread = await self._backlog.unprocessed(info, [(queue, 0, queue.bounds()[1]) for queue in queues])
                 if unread.messages:
-                    left.append(_describe_unread(info.name, unread))
+                    left.append(_describe_unread(info.name, unread, self._name))
         for row in cron_schedules_of(self._state.tables):
             is_logical = (topic := self._state.topics.get(row.topic.encode())) is not None and topic.renumbers
             remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
@@ -135,10 +135,11 @@ class Leftovers(Component):
         return await self._placements.leftovers(used, preview=preview)
 
 
-def _describe_unread(topic: str, unread: Unprocessed) -> str:
+def _describe_unread(topic: str, unread: Unprocessed, broker: str) -> str:
     group = topic.removeprefix(names.DLQ_PREFIX)
     if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
-        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}"
+        remedy = "" if unread.groups else f" (`trimq topic purge {topic} -b {broker}` discards them)"
+        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}{remedy}"
     return (
         f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
         f" them again, `trimq dlq purge {group}` discards them in all replica groups)"

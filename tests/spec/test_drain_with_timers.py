@@ -24,7 +24,9 @@ def test_recalled_timers_and_those_of_deleted_topics_are_not_leftovers(hours):
         await mq.admin.delete_topic("deleted")
         async with mq.producer() as producer:
             for receipt in receipts[::2]:
-                assert await leftovers() == ["delayed messages, retries or undecided transactions are pending"]
+                assert await leftovers() == [
+                    "delayed messages, retries or undecided transactions are pending: see `trimq message delayed`"
+                ]
                 assert await producer.recall(receipt)
         assert await leftovers() == []
 

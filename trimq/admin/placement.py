@@ -497,6 +497,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if not preview:
             await forget_group(session, group)
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
+        lines.append(f"unless {group} was drained, its unfinished and delayed messages are given up, and its keys move")
         lines += await _give_up(session, group, preview=preview)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: a name server that restarts before it returns reports {group} again")
@@ -515,6 +516,9 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
         raise BadRequest(f"{group} is running, although a name server reports it as down", advice=advice)
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
+    work = None if force else await Drain.of(session, group)
+    if work is not None:  # first, because a broker's refusal advises steps that would give its messages up
+        _require_drained(group, await work.close(preview=True) or await work.left())
     stays = []
     for address in addresses:
         header = RemoveGroupHeader(group=group, preview=True)
@@ -525,13 +529,10 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             else "; omit its -c file at the next start, or with trimq node delete its broker_*.conf"
         )
         stays.append(f"{address}: files remain in {declared['store']}{advice}")
-    if not force:
-        work = await Drain.of(session, group)
-        left = await work.close(preview=True) or await work.left()
-        if left or (not preview and (left := await work.finish(QUIET_S + 5))):
-            raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
-    else:
+    if work is None:
         stays += await _give_up(session, group, preview=preview)
+    elif not preview:
+        _require_drained(group, await work.finish(QUIET_S + 5))
     if preview:
         return stays
     await _finish_deliveries(session, group, addresses)
@@ -546,6 +547,11 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
                 await session.request(leader, RequestCode.FORGET_GROUP, {"brokerName": group})
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
+
+
+def _require_drained(group: str, left: Sequence[str]) -> None:
+    if left:
+        raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
 
 
 async def _finish_deliveries(session: Session, group: str, addresses: Sequence[str]) -> None:

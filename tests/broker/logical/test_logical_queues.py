@@ -228,8 +228,10 @@ async def test_tools_see_the_last_time_of_a_moved_queue_and_where_it_went(site: 
 async def test_only_a_drained_group_is_removed_and_the_others_go_on(site: Site) -> None:
     await site.place(B)
     await site.send([0])
-    with pytest.raises(BrokerError, match="first replica group of this process"):
+    with pytest.raises(BadRequest, match=f"{A} is not drained"):
         await remove_group(site.session, A)
+    with pytest.raises(BrokerError, match="first replica group of this process"):
+        await remove_group(site.session, A, force=True)
     with pytest.raises(BadRequest, match="queue 0 moves"):
         await remove_group(site.session, B)
     await (await Drain.of(site.session, B)).close(preview=False)
@@ -390,7 +392,7 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
     await site.send([3])
     assert await drain.left(release=True) == [
         f"T: 2 messages of queues now in {B} not consumed by G",
-        "PLAIN: 1 message not consumed by any consumer group",
+        f"PLAIN: 1 message not consumed by any consumer group (`trimq topic purge PLAIN -b {A}` discards them)",
     ]
     assert len(await site.read()) == 4
     await site.api.commit("G", Q, 3)
