@@ -28,6 +28,7 @@ from tests.interop.bench import Killer, cluster_for_clients
 from tests.interop.drivers import CLIENTS, GRPC, Program, ThirdPartyClient
 from tests.interop.helpers.java import CLIENT
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
+from trimq.client.requests import BrokerApi
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import query, wait_ready_blocking
@@ -108,6 +109,7 @@ class Group:
         """Note where the group stands, once it has made progress."""
         may_stop, self.has_lost_member = self.has_lost_member and "C++" in self.client.name, False
         if may_stop and not self.stuck:
+            await self._until_listed_alone(mq)
             with trio.move_on_after(REPLACE_AFTER_S):
                 await self._note_progress(mq, event)
                 return
@@ -116,6 +118,15 @@ class Group:
             self.join(namesrv)
         with self.waiting("progress in every queue"):
             await self._note_progress(mq, event)
+
+    async def _until_listed_alone(self, mq: trimq.Client) -> None:
+        """Until every replica group has dropped the killed member, the other can lose its new queues again."""
+        api, began = BrokerApi(mq.instance), time.monotonic()
+        with self.waiting("agreement on its members"):
+            for holder in (await mq.admin.route(self.name)).groups:
+                while len(await api.members(self.name, holder.name)) != 1:  # noqa: ASYNC110 - polls a broker
+                    await trio.sleep(0.5)
+        print(f"{self.name}: the replica groups agree after {time.monotonic() - began:.0f} s")
 
     async def _note_progress(self, mq: trimq.Client, event: str) -> None:
         """Wait until it has received and committed a new message in every queue."""
