@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import json
 import pkgutil
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
@@ -182,7 +183,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
 
 def _as_json(value: object) -> Any:
     try:
-        return normalize_json(value)
+        return json.loads(json.dumps(normalize_json(value), allow_nan=False))  # keys such as None become text
     except (TypeError, ValueError, RecursionError) as error:  # its work is done, so it must not be retried
         raise DeadLetter(f"the task has run, but returned an invalid value: {error}") from error
 

@@ -47,9 +47,9 @@ def fail_until(context, attempt):
 
 
 @task
-def return_a_set():
-    ran.append("set")
-    return {1}
+def return_odd(kind):
+    ran.append(kind)
+    return {"set": {1}, "nan": float("nan"), "keys": {None: 1, True: 2}}[kind]
 
 
 @task
@@ -136,11 +136,19 @@ def test_failed_attempts_are_retried_and_only_the_last_is_reported(mq_app):
     assert events == [{"task": "test_cases.fail_until", "job_id": dies.id}]
 
 
-def test_a_task_that_returns_an_invalid_value_fails_without_running_again(mq_app):
-    service, result = mq_app(app), return_a_set.enqueue()
+@pytest.mark.parametrize("kind", ["set", "nan"])
+def test_a_task_that_returns_an_invalid_value_fails_without_running_again(mq_app, kind):
+    service, result = mq_app(app), return_odd.enqueue(kind)
     service.drain()
     result.refresh()
-    assert (ran, result.status) == (["set"], TaskResultStatus.FAILED)
+    assert (ran, result.status) == ([kind], TaskResultStatus.FAILED)
+
+
+def test_the_keys_of_a_result_become_text_as_in_json(mq_app):
+    service, result = mq_app(app), return_odd.enqueue("keys")
+    service.drain()
+    result.refresh()
+    assert result.return_value == {"null": 1, "true": 2}
 
 
 def test_a_job_can_only_call_a_task(mq_app):
