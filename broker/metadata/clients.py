@@ -20,6 +20,7 @@ RocketMQ reports neither. trimq logs each once, counts it, and rejects it if `st
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -40,6 +41,7 @@ __all__ = [
     "Wanted",
     "describe",
     "differences",
+    "normalised",
     "wanted_of",
 ]
 
@@ -70,19 +72,17 @@ class _Subscribed(Protocol):
 
 
 def wanted_of(subscriptions: Iterable[_Subscribed]) -> dict[str, tuple[str, str]]:
-    """Return topic → (expression type, normalised expression). `B || A` and `A||B` give the same result."""
-    return {each.topic: (each.expression_type or "TAG", _normalised(each)) for each in subscriptions}
+    """Return topic → (expression type, normalised expression)."""
+    return {each.topic: normalised(each.expression, each.expression_type) for each in subscriptions}
 
 
-def _normalised(subscription: _Subscribed) -> str:
-    text = subscription.expression.strip()
-    if subscription.expression_type not in ("", "TAG"):
-        return text
-    try:
-        tags = parse_tags(text).tags
-    except FilterError:
-        return text
-    return " || ".join(sorted(tags)) or "*"
+def normalised(expression: str, expression_type: str) -> tuple[str, str]:
+    """Return the type and expression by which filters are compared. `B || A` and `A||B` give the same result."""
+    kind, text = expression_type or "TAG", expression.strip()
+    if kind == "TAG":
+        with suppress(FilterError):
+            text = " || ".join(sorted(parse_tags(text).tags)) or "*"
+    return kind, text
 
 
 def differences(members: Mapping[str, Mapping[str, tuple[str, str]]]) -> dict[str, tuple[str, ...]]:

@@ -131,12 +131,20 @@ def test_a_pull_before_its_heartbeat_skips_nothing_at_a_new_leader(nodes):
             await narrow.heartbeat("c1", "g", {"T": "A"})
             await wide.heartbeat("c2", "g", {"T": "A || B"})
             await mq.send("T", "B", tag="B")
+            (failed,) = messages(await wide.pull("T", 0, 0, tags="A || B"))
+            retry = {"group": "g", "offset": str(failed.position), "delayLevel": "1", "originTopic": "T"}
+            await wide.request(RequestCode.CONSUMER_SEND_MSG_BACK, retry)
             await trio.sleep(3)
             await first.stop()
             await first.start()
             await cluster.wait_ready(cluster.sim.groups)
             narrow.address = wide.address = f"{cluster.sim.leader('broker-a').ip}:10911"
             assert (await narrow.pull("T", 0, 0, tags="A")).ext["nextBeginOffset"] == "0"
+            async with open_remoting_client(cluster.sim.clients()) as three:
+                another = User(three, narrow.address)
+                await another.heartbeat("c3", "g", {"T": "A"})
+                response = await another.pull("%RETRY%g", 0, 0)
+                assert (response.ext["nextBeginOffset"], response.ext["maxOffset"]) == ("0", "1")
             await wide.heartbeat("c2", "g", {"T": "A || B"})
             assert (await narrow.pull("T", 0, 0, own=False)).code == ResponseCode.SUBSCRIPTION_NOT_EXIST
 
@@ -200,3 +208,13 @@ def test_a_grpc_member_keeps_its_messages_wherever_it_is_connected(places, then,
             assert await narrow.take("A") == [b"A"]
 
     scenario()
+
+
+@in_cluster(groups=1)
+async def test_the_spelling_of_a_filter_makes_no_difference(cluster, mq):
+    for tags in "A || B", "B||A":
+        member = SimpleConsumer(await cluster.sim.clients().connect(cluster.sim.nodes[0].ip, 10911), tags)
+        await member.subscribe(pb.SIMPLE_CONSUMER, tags)
+        await member.take(tags)
+    members = await mq.admin.group_members("g")
+    assert (len(members.members), members.warnings) == (2, [])

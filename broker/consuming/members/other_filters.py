@@ -21,6 +21,7 @@ from broker.consuming.members.groups import INHERIT_S, warn_of_conflict
 from broker.consuming.members.pollers import Pollers
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection, accepts
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
+from broker.metadata.clients import normalised
 from broker.metadata.member_filters import MEMBER_FILTERS, MemberFilter, described
 from broker.metadata.ops import LEVEL_8
 from broker.metadata.topics import retried_topic
@@ -95,7 +96,7 @@ class OtherFilters(Component):
 
     def contest_of_pull(self, group: str, topic: str, own: Selection, puller: ReplyTo) -> Contest | None:
         """Like `contest`. In the retry topic, the filters for each message's original topic decide."""
-        if group in self._members.in_conflict and topic == retry_topic(group):
+        if topic == retry_topic(group):
             return self._contest_of_retries(group, puller)
         contest = self.contest(group, topic, own)
         return None if contest is None or self._only_looks(group, puller) else contest
@@ -106,10 +107,11 @@ class OtherFilters(Component):
         if member is None or not member.declared:
             return None
         by_topic = {}
-        for topic in self._members.conflicts.get(group, ()):
+        for topic in self._members.differences(group):
             own = _compiled(_filter_of(member, topic), self._filters) or [_NOTHING]
-            by_topic[topic.encode()] = Contest(own[0], _compiled(self._of_members(group, topic, ()), self._filters))
-        return _RetryContest(ALL, (), by_topic)
+            others = self._of_members(group, topic, self._logged(group, topic) or ())
+            by_topic[topic.encode()] = Contest(own[0], _compiled(others, self._filters))
+        return _RetryContest(ALL, (), by_topic) if by_topic else None
 
     def differ(self, group: str, topic: str) -> bool:
         return bool(self._in_use(group, topic))
@@ -127,18 +129,22 @@ class OtherFilters(Component):
             return False
         return info is None or client.client_id not in (self._admission.state.members.get(info.gid) or ())
 
-    def _in_use(self, group: str, topic: str, own: str = "") -> tuple[MemberFilter, ...]:
-        """Like `_differing`, but quick if nothing suggests another filter than the reader's `own`."""
+    def _logged(self, group: str, topic: str) -> tuple[MemberFilter, ...] | None:
         tables = self._admission.latest_tables
         info = tables.groups.get(group)
-        logged = None if info is None else tables.rows.get(MEMBER_FILTERS, (info.gid, topic))
+        return None if info is None else tables.rows.get(MEMBER_FILTERS, (info.gid, topic))
+
+    def _in_use(self, group: str, topic: str, own: str = "") -> tuple[MemberFilter, ...]:
+        """Like `_differing`, but quick if nothing suggests another filter than the reader's `own`."""
+        logged = self._logged(group, topic)
         if logged is None and group not in self._members.in_conflict and self._pollers.all_use(group, topic, own):
             return ()
         return self._differing(group, topic, logged or ())
 
     def _differing(self, group: str, topic: str, logged: Iterable[MemberFilter]) -> tuple[MemberFilter, ...]:
         """Return each filter of the members, if there are several."""
-        distinct = {each[:2]: each for each in sorted(self._of_members(group, topic, logged))}
+        spellings = {each[:2]: each for each in sorted(self._of_members(group, topic, logged))}
+        distinct = {normalised(*spelling): each for spelling, each in spellings.items()}
         return tuple(distinct.values()) if len(distinct) > 1 else ()
 
     def _of_members(self, group: str, topic: str, logged: Iterable[MemberFilter]) -> list[MemberFilter]:
