@@ -209,6 +209,25 @@ async def test_a_handler_that_a_shutdown_cancels_runs_again_at_once_in_the_same_
 
 
 @for_every_kind()
+async def test_so_does_one_whose_cleanup_then_fails(service):
+    async def work(number, message):
+        if len(service.runs) == 1:
+            try:
+                await trio.sleep_forever()
+            finally:
+                raise ConnectionError("the rollback has failed")
+
+    service.work = work
+    await service.send([0])
+    worker = await service.start()
+    await trio.sleep(1)
+    await worker.stop()
+    await service.start()
+    await service.until_finished([0], 3)
+    assert service.attempts(0) == [1, 1]
+
+
+@for_every_kind()
 async def test_nothing_starts_while_the_group_is_paused(service):
     await service.send(SIX)
     await service.start(concurrency=1)

@@ -8,18 +8,22 @@ from typing import Final
 
 import anyio
 import anyio.abc
+import anyio.lowlevel
 
 from trimq.client.attempt import OUTCOME_GRACE_S, Attempt
-from trimq.client.model import Received
+from trimq.client.model import DeadLetter, Received, Retry, Suspend
 from trimq.client.outcomes import Ending, Outcome
 from trimq.client.time_limit import TimeLimit
 from trimq.client.timing import cancellation_test
 from trimq.client.unawaited import as_handler
 from trimq.client.waits import running_delivery
 from trimq.errors import BadRequest
+from trimq.logs import library_log
 from trimq.message.retry import Failure
 
 __all__ = ["check_concurrency", "run_handlers"]
+
+log = library_log(__name__)
 
 WORKERS_AT_ONCE: Final = 1_024
 """The number of tasks that start together. More start only when all are busy."""
@@ -30,6 +34,14 @@ def check_concurrency(concurrency: int) -> None:
     """Raise `BadRequest` if `concurrency` is less than 1."""
     if concurrency < 1:
         raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
+
+
+def _is_failed_cleanup(error: Exception, cancelled: type[BaseException]) -> bool:
+    """Return whether an error was raised while a cancellation was being handled, and states no outcome."""
+    context = error.__context__
+    while context is not None and not isinstance(context, cancelled):
+        context = context.__context__
+    return context is not None and not isinstance(error, Retry | Suspend | DeadLetter)
 
 
 async def run_handlers(
@@ -84,6 +96,11 @@ async def run_handlers(
                         if is_being_cancelled():
                             raise
                         raise RuntimeError("the handler raised CancelledError, but was not cancelled") from error
+                    except Exception as error:
+                        if is_being_cancelled() and _is_failed_cleanup(error, cancelled):
+                            log.warning("a cancelled handler raised an error", extra={"id": message.id}, exc_info=error)
+                            await anyio.lowlevel.checkpoint_if_cancelled()  # a shutdown uses no attempt
+                        raise
                 busy -= 1
         workers -= 1
         if not workers:
