@@ -340,7 +340,10 @@ def _at_stake(namesrv: str, topic: str, broker: str | None) -> Sequence[str]:
 @yes_option
 @common_options
 def purge(topic: str, before: str | None, broker: str | None, yes: bool, namesrv: str, as_json: bool) -> None:
-    """Delete a topic's messages, but keep the topic."""
+    """Delete a topic's messages, but keep the topic.
+
+    Delayed messages and retries stay. For a task's, use trimq job cancel.
+    """
     until = None if before is None else read_time(before, "--before")
     if not yes:
         which = (
