@@ -123,7 +123,7 @@ async def test_a_negative_delay_is_no_delay(service, error):
 
 @pytest.mark.parametrize("retries_when_cancelled", [False, True])
 @for_every_kind()
-async def test_a_timeout_fails_the_attempt(service, retries_when_cancelled):
+async def test_a_timeout_fails_the_attempt(service, retries_when_cancelled, caplog):
     async def work(number, message):
         if (number, message.attempt) == (0, 1):
             try:
@@ -139,6 +139,7 @@ async def test_a_timeout_fails_the_attempt(service, retries_when_cancelled):
     await service.until_finished([0, 1], 10)
     assert (service.attempts(0), service.attempts(1)) == ([1, 2], [1])
     assert list(service.finished) == ([0, 1] if service.kind.is_ordered else [1, 0])
+    assert "a cancelled handler raised" not in caplog.text
 
 
 @for_every_kind(lambda kind: not kind.is_ordered)

@@ -10,6 +10,7 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
+from trimq.client import tracebacks
 from trimq.client.attempt import OUTCOME_GRACE_S, Attempt
 from trimq.client.model import DeadLetter, Received, Retry, Suspend
 from trimq.client.outcomes import Ending, Outcome
@@ -97,8 +98,9 @@ async def run_handlers(
                             raise
                         raise RuntimeError("the handler raised CancelledError, but was not cancelled") from error
                     except Exception as error:
-                        if is_being_cancelled() and _is_failed_cleanup(error, cancelled):
-                            log.warning("a cancelled handler raised an error", extra={"id": message.id}, exc_info=error)
+                        if anyio.current_effective_deadline() == -inf and _is_failed_cleanup(error, cancelled):
+                            facts, trace = {"id": message.id}, tracebacks.exc_info_of(error)
+                            log.warning("a cancelled handler raised an error", extra=facts, exc_info=trace)
                             await anyio.lowlevel.checkpoint_if_cancelled()  # a shutdown uses no attempt
                         raise
                 busy -= 1

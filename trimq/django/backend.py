@@ -183,7 +183,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no annotatio
 
 def _as_json(value: object) -> Any:
     try:
-        return json.loads(json.dumps(normalize_json(value), allow_nan=False))  # keys such as None become text
+        text = json.dumps(normalize_json(value), allow_nan=False, ensure_ascii=False)  # keys such as None become text
+        return json.loads(text.encode())
     except (TypeError, ValueError, RecursionError) as error:  # its work is done, so it must not be retried
         raise DeadLetter(f"the task has run, but returned an invalid value: {error}") from error
 
