@@ -143,6 +143,10 @@ class Program:
             if line["event"] == event and line.get("count", 0) >= count:
                 return line
 
+    @property
+    def has_exited(self) -> bool:
+        return self._process.poll() is not None
+
     def signal(self, number: int) -> None:
         """Send a signal to the program."""
         self._process.send_signal(number)

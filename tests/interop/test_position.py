@@ -6,6 +6,7 @@ come again. A group has one member whenever they are read, because two may both 
 
 A C++ member that loses a queue and regains it can stop reading, with Apache's brokers too. Here that can follow each
 kill of another member, so it may be replaced right after a kill, and the published result counts them.
+ali-ons exits if its start meets a frozen broker. It is started again, as by a service manager, and that is counted too.
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ class Group:
     has_lost_member: bool = False
     """Whether the last event killed a member."""
     replaced: int = 0
+    failed_starts: int = 0
 
     def join(self, namesrv: str) -> None:
         home = self.home / f"{self.name}-{len(self.members)}"
@@ -111,13 +113,13 @@ class Group:
         if may_stop and not self.stuck:
             await self._until_listed_alone(mq)
             with trio.move_on_after(REPLACE_AFTER_S):
-                await self._note_progress(mq, event)
+                await self._note_progress(mq, event, namesrv)
                 return
             self.replaced += 1
             self.members[-1].close()
             self.join(namesrv)
         with self.waiting("progress in every queue"):
-            await self._note_progress(mq, event)
+            await self._note_progress(mq, event, namesrv)
 
     async def _until_listed_alone(self, mq: trimq.Client) -> None:
         """Until every replica group has dropped the killed member, the other can lose its new queues again."""
@@ -128,11 +130,14 @@ class Group:
                     await trio.sleep(0.5)
         print(f"{self.name}: the replica groups agree after {time.monotonic() - began:.0f} s")
 
-    async def _note_progress(self, mq: trimq.Client, event: str) -> None:
+    async def _note_progress(self, mq: trimq.Client, event: str, namesrv: str) -> None:
         """Wait until it has received and committed a new message in every queue."""
         async with mq.pull(self.name) as reader:
             ends = {queue: (await reader.bounds(queue))[1] for queue in await reader.queues(self.name)}
             while True:
+                if "ali-ons" in self.client.name and self.members[-1].has_exited and not self.members[-1].got:
+                    self.failed_starts += 1
+                    self.join(namesrv)
                 received = filter(None, map(self.acked.get, list(self.members[-1].got)))
                 if {each.queue for each in received if each.offset >= ends[each.queue]} == ends.keys():
                     offsets = {queue: await reader.committed(queue) or 0 for queue in ends}
@@ -250,6 +255,8 @@ def test_a_push_consumer_keeps_its_place(
     note = f"{len(STALLS)} stalls; {len(old)} delivered again from below a commit, and {others} others"
     if group.replaced:
         note += f"; {group.replaced} members stopped reading and were replaced"
+    if group.failed_starts:
+        note += f"; {group.failed_starts} starts failed and were repeated"
     record(
         row(
             result=FAILED if group.stuck or skipped or old else PASSED,
