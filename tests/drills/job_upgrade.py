@@ -78,7 +78,7 @@ async def replace_processes(drill: JobDrill, cluster: MixedCluster) -> None:
         await ready(cluster)
         report_pending(drill, f"{process} runs this version")
     await wait_for_level_7(drill)
-    report_pending(drill, "the feature level is 7")
+    report_pending(drill, "the feature level is at least 7")
     await trio.sleep(2 * SETTLE_S)
 
 

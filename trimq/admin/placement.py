@@ -496,8 +496,10 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             raise group_is_down(group)
         if not preview:
             await forget_group(session, group)
-        lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
-        lines.append(f"unless {group} was drained, its unfinished and delayed messages are given up, and its keys move")
+        lines = [
+            f"{group} is down: the name servers stop reporting it, and its files are left in place. Unless it was"
+            " drained, its unfinished and delayed messages are given up, and its keys move"
+        ]
         lines += await _give_up(session, group, preview=preview)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: a name server that restarts before it returns reports {group} again")
