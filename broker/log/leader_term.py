@@ -157,7 +157,6 @@ class LeaderTerm:
         self._scanned = None
         view.catch_up()
         view.forget(self.state.applied_index)
-        self._tails.close()
         self.in_flight.term = begun = Term(
             term,
             view,

@@ -207,7 +207,7 @@ class TermTails:
     ) -> None:
         """Record an applied entry. `led` means that its own leader is alive and announced it as committed."""
         if term != self._term:
-            self.close()
+            self._end_term()
             self._term = term
         if led:
             responded = self._responded_runs
@@ -243,8 +243,8 @@ class TermTails:
             range(responded[0][1], responded[-1][2]) if responded and now_ms - responded[-1][0] <= LOSS_MS else range(0)
         )
 
-    def close(self) -> None:
-        """Record that the newest leader is gone, and will never send its outstanding responses."""
+    def _end_term(self) -> None:
+        """Record that all entries of the newest leader are applied, so no hint tells of its remaining responses."""
         if self._open:
             end = self._open[-1][1]
             self._tails.append((self._responded_end, end))

@@ -259,6 +259,26 @@ def test_a_response_lost_to_power_loss_is_recognised_if_the_node_returns_before_
     run(scenario)
 
 
+def test_a_resend_is_stored_if_an_entry_that_the_next_leader_has_yet_to_apply_shows_the_response() -> None:
+    async def scenario(group: Group) -> None:
+        sim, leader = group.sim, group.leader
+        await group.other.kill()  # so that only the leader can succeed itself
+        connection = await group.connect(leader)
+        assert (await connection.send(TOPIC, "M")).positions
+        await trio.sleep(0.3)
+        sim.net.partition(leader.ip, group.follower.ip)
+        await connection.start(TOPIC, "X")  # its entry says that M's is committed
+        await trio.sleep(0.1)
+        await leader.kill()
+        sim.net.heal()
+        await leader.start()
+        assert await sim.until(lambda: sim.leader(group.name) is leader, 10)
+        assert (await (await group.connect(leader)).send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 2, "X": 1}
+
+    run(scenario)
+
+
 def test_a_retry_that_waits_for_a_receipt_is_not_stored_after_the_next_retry() -> None:
     async def scenario(group: Group) -> None:
         first, again = await group.connect(group.follower), await group.connect(group.leader)
