@@ -12,7 +12,7 @@ import anyio.lowlevel
 
 from trimq.client import tracebacks
 from trimq.client.attempt import OUTCOME_GRACE_S, Attempt
-from trimq.client.model import DeadLetter, Received, Retry, Suspend
+from trimq.client.model import OUTCOMES, Received
 from trimq.client.outcomes import Ending, Outcome
 from trimq.client.time_limit import TimeLimit
 from trimq.client.timing import cancellation_test
@@ -42,7 +42,7 @@ def _is_failed_cleanup(error: Exception, cancelled: type[BaseException]) -> bool
     context = error.__context__
     while context is not None and not isinstance(context, cancelled):
         context = context.__context__
-    return context is not None and not isinstance(error, Retry | Suspend | DeadLetter)
+    return context is not None and not isinstance(error, OUTCOMES)
 
 
 async def run_handlers(

@@ -46,6 +46,7 @@ from trimq.message.tags import tags_in
 from trimq.remoting.system import SystemClock
 
 __all__ = [
+    "OUTCOMES",
     "Batch",
     "BodyReader",
     "DeadLetter",
@@ -483,7 +484,7 @@ class InvalidBody(DeadLetter, ValueError):
     """
 
 
-_OUTCOMES = Retry, Suspend, DeadLetter
+OUTCOMES = Retry, Suspend, DeadLetter
 
 
 def raise_if_outcome(result: object) -> object:
@@ -491,16 +492,16 @@ def raise_if_outcome(result: object) -> object:
 
     Otherwise `return Retry()` would acknowledge the message.
     """
-    if isinstance(result, _OUTCOMES):
+    if isinstance(result, OUTCOMES):
         raise result
-    if isinstance(result, type) and issubclass(result, _OUTCOMES):
+    if isinstance(result, type) and issubclass(result, OUTCOMES):
         raise result
     return result
 
 
 def outcome_of(error: Exception) -> Outcome:
     """Return what a handler asks for by raising this."""
-    is_decision = isinstance(error, _OUTCOMES) and not (error.__cause__ or error.__context__)
+    is_decision = isinstance(error, OUTCOMES) and not (error.__cause__ or error.__context__)
     cause = Failure.of(error, "" if is_decision else tracebacks.text_of(error))
     if isinstance(error, DeadLetter):
         return Outcome(Ending.DEAD, cause)
@@ -706,7 +707,7 @@ class Received(Message):
                 if self.attempt > 1 and not self._home.is_returned:
                     self._report_recovery()
             elif isinstance(error, Exception):
-                outcome, is_stated = outcome_of(error), isinstance(error, _OUTCOMES)
+                outcome, is_stated = outcome_of(error), isinstance(error, OUTCOMES)
                 if not is_stated:
                     self._report_failure(error)
         finally:
