@@ -76,7 +76,8 @@ def after_change(record: Record, change: TopicChange, members: Mapping[str, Memb
 
 def deleting_attributes(before: Mapping[str, str], after: Mapping[str, str]) -> set[str]:
     """Return the attributes by which a change may delete messages: limits, an expiration, and the end of keeping."""
-    released = {key for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP) if key in before and before[key] != after.get(key)}
+    keeping = (KEEP_UNTIL_DONE, KEEP_FOR_GROUP) if KEEP_UNTIL_DONE in before else ()
+    released = {key for key in keeping if key in before and before[key] != after.get(key)}
     expiring = {EXPIRATION} if after.get(EXPIRATION, "-1") not in ("-1", "0") else set()
     return released | expiring | limit_attributes(after).keys()
 

@@ -441,6 +441,44 @@ async def test_jobs_are_kept_for_their_own_group_although_another_has_subscribed
     assert billed == [1]
 
 
+@pytest.mark.parametrize("until_done", [True, False])
+def test_a_push_consumer_that_joins_a_task_s_group_before_its_worker_skips_no_job(until_done):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        app, bill, billed = shop(cluster.connect, until_done=until_done)
+        async with app.sending():
+            for order_id in range(6):
+                await bill.send(order_id)
+        taken = []
+        async with mq.subscribe("bill", group="bill") as messages:
+            with trio.move_on_after(3):
+                async for message in messages:
+                    taken.append(message)
+                    await message.ack()
+        async with app.open():
+            await trio.sleep(5)
+        assert len(taken) + len(billed) == 6
+        assert set((await kept(mq)).values()) == {until_done}
+
+    scenario()
+
+
+@in_cluster(groups=1, auto_create_topic=True)
+async def test_a_topic_that_is_deleted_under_a_sender_gets_its_priorities_again_although_it_is_not_kept(cluster, mq):
+    app, bill, billed = shop(cluster.connect, priorities=3, until_done=False)
+    async with app.open():
+        pass
+    async with app.sending():
+        await bill.send(1)
+        await mq.admin.delete_topic("bill")
+        await trio.sleep(2)
+        await bill.send(2)
+    assert (await mq.admin.topic_info("bill")).brokers["broker-a"].attributes.get("message.type") == "PRIORITY"
+    async with app.open():
+        await trio.sleep(5)
+    assert billed == [2]
+
+
 @in_cluster(auto_create_topic=True)
 async def test_a_topic_that_is_deleted_under_a_sender_is_kept_again(cluster, mq):
     app, bill, _ = shop(cluster.connect)

@@ -131,8 +131,9 @@ class Definition:
     def topic_in(self, client: Client) -> DeclaredTopic:
         topics, settings = client.instance.feature(_ClientState).topics, self.settings
         if settings.topic not in topics:
-            kept_for = settings.group if settings.until_done else None
-            spec = TopicSpec(settings.topic, is_ordered=settings.ordered, kept_for=kept_for)
+            spec = TopicSpec(
+                settings.topic, is_ordered=settings.ordered, group=settings.group, is_kept=settings.until_done
+            )
             if settings.priorities is not None:
                 spec = replace(spec, queues=settings.priorities, has_priorities=True)
             topics[settings.topic] = DeclaredTopic(client, spec)

@@ -37,8 +37,10 @@ class TopicSpec:
     queues: int = QUEUES
     has_priorities: bool = False
     is_ordered: bool = False
-    kept_for: str | None = None
-    """The consumer group for which its messages are kept until done, even before that group exists."""
+    group: str | None = None
+    """The consumer group that gets all its messages, even those from before that group exists."""
+    is_kept: bool = False
+    """Whether they are kept for that group until done."""
 
 
 class DeclaredTopic:
@@ -99,7 +101,7 @@ class DeclaredTopic:
             if route is None:
                 await self._create()
                 route = await instance.routes.route(spec.name)
-            is_special = spec.has_priorities or spec.is_ordered or spec.kept_for is not None
+            is_special = spec.has_priorities or spec.is_ordered or spec.is_kept
             led = [group.name for group in route.groups if group.leader is not None]
             failures = await map_concurrently(self._check_briefly, led if is_special else (), most=16)
             if failures and all(failures):
@@ -113,16 +115,15 @@ class DeclaredTopic:
         from trimq.admin.topics import topic_attributes  # only a program with tasks loads the admin library
 
         spec, admin = self._spec, self._client.admin
-        attributes = topic_attributes(priority=spec.has_priorities, until_done=spec.kept_for is not None)
-        attributes[KEEP_FOR_GROUP] = spec.kept_for
+        needed = topic_attributes(priority=spec.has_priorities, until_done=spec.is_kept)
+        needed[KEEP_FOR_GROUP] = spec.group if spec.is_kept else None
+        wanted = needed | {KEEP_FOR_GROUP: spec.group} | ({STRICT_ORDER: "true"} if spec.is_ordered else {})
         try:
-            await admin._create_topic(
-                spec.name, spec.queues, None, {**attributes, STRICT_ORDER: "true"} if spec.is_ordered else attributes
-            )
+            await admin._create_topic(spec.name, spec.queues, None, wanted)
         except TrimqError as error:
-            if error.retriable or not spec.is_ordered:
+            if error.retriable or wanted == needed:
                 raise
-            await admin._create_topic(spec.name, spec.queues, None, attributes)  # `_check` says what it lacks
+            await admin._create_topic(spec.name, spec.queues, None, needed)  # older brokers know fewer attributes
 
     async def _check_briefly(self, group: str) -> bool:
         """Return True if the replica group is unavailable. It must not hold up the jobs for the others."""
@@ -144,7 +145,7 @@ class DeclaredTopic:
     async def protect(self, group: str, offset: int | None) -> None:
         """Make sure that a stored job is kept. Its replica group may have been down, or have recreated the topic."""
         now = self._client.instance.loop.now()
-        if self._spec.kept_for is None or (offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
+        if not self._spec.is_kept or (offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
             return
         self._checked[group] = now  # for the concurrent sends
         try:
@@ -169,10 +170,10 @@ class DeclaredTopic:
                 f"topic {spec.name} exists with {has or 'no'} priorities, not {spec.queues}",
                 advice="give the task another topic",
             )
-        if spec.kept_for is not None and not {KEEP_UNTIL_DONE, KEEP_FOR_GROUP} <= config.attributes.keys():
-            edits = f"+{KEEP_UNTIL_DONE}=true,+{KEEP_FOR_GROUP}={spec.kept_for}"
+        if spec.is_kept and not {KEEP_UNTIL_DONE, KEEP_FOR_GROUP} <= config.attributes.keys():
+            edits = f"+{KEEP_UNTIL_DONE}=true,+{KEEP_FOR_GROUP}={spec.group}"
             await put_config(session, group, config, attributes=edits)
-        elif spec.kept_for not in (None, other := config.attributes.get(KEEP_FOR_GROUP)) and not self._exists:
+        elif spec.is_kept and (other := config.attributes[KEEP_FOR_GROUP]) != spec.group and not self._exists:
             log.warning(
                 "a task's topic is kept for another consumer group. If you have renamed the group, restart after:"
                 " trimq topic retention TOPIC --until-done off",

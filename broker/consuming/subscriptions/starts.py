@@ -1,7 +1,7 @@
 """Where a consumer group starts in a queue in which it has no offset.
 
 Pops, offset queries, lag, resets, clones, drains and retention all ask `Starts.known`, so a group gets what its lag has
-counted. The answer rests on the stored subscription, unless the topic is kept for that group. The offset 0 stands for
+counted. The answer rests on the stored subscription, unless the topic names that group. The offset 0 stands for
 the oldest retained message.
 """
 
