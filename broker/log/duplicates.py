@@ -162,9 +162,7 @@ class Duplicates:
             newest = None if key_hash is None else term.view.find_id(key_hash)
             if key_hash is None or newest is None:
                 continue
-            suspects = term.response_tracker.suspects(
-                key_hash, newest, self._state.applied_end, now_ms, relayed=head.relayed
-            )
+            suspects = term.response_tracker.suspects(key_hash, newest, now_ms, relayed=head.relayed)
             if head.new_id:
                 suspects = [Suspect(newest, math.inf)]
             first = resend and self._first_copy(resend, suspects, head, elements[number], known, unread)

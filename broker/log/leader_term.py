@@ -117,7 +117,7 @@ class LeaderTerm:
         self._offsets_wake = trio.Event()
         self.in_flight = PendingBatches(state, clock, self.statistics.put_times)
         self._inherited = Inherited()
-        self._tails = TermTails()
+        self._tails = self._scanned_tails = TermTails()
         self._tails.skip_to(state.applied_end)
         state.on_restored.append(lambda: self._tails.skip_to(state.applied_end))
         state.on_applied.append(self._on_applied)
@@ -142,11 +142,14 @@ class LeaderTerm:
     async def scan(self, term: int, entries: AsyncIterator[Entry]) -> None:
         """Build a new leader's view, yielding every 256 KiB. If cancelled, only the partial view remains."""
         view = self._scanned = LeaderView(self.state, self._queues)
-        self._tails.became_leader(self.clock.wall_ms())
         silence_ms = self.owner.silence_ms
         if silence_ms is not None:
             self._tails.leader_went_silent(self.clock.wall_ms() - silence_ms)
+        tails = self._scanned_tails = self._tails.became_leader(self.clock.wall_ms())
+        applied = self.state.applied_index
         async for entry in entries:
+            if entry.index > applied:
+                tails.add(entry.index, entry.end, entry.term, entry.commit_hint)
             for _ in view.absorb(entry):
                 await trio.lowlevel.checkpoint()
         view.forget(self.state.applied_index)
@@ -154,6 +157,7 @@ class LeaderTerm:
 
     def begin_term(self, term: int, last: StoredEntryId) -> None:
         view = self._scanned or LeaderView(self.state, self._queues)
+        tails = self._tails if self._scanned is None else self._scanned_tails
         self._scanned = None
         view.catch_up()
         view.forget(self.state.applied_index)
@@ -162,7 +166,7 @@ class LeaderTerm:
             view,
             last,
             CommitBuffer(view, self.statistics.offsets),
-            ResponseTracker(last.end, self._tails, view.earlier, self.clock),
+            ResponseTracker(last.end, tails, view.earlier, self.clock),
             self.owner,
             self.clock,
             lineage_tag=self.log.lineage,

@@ -206,22 +206,27 @@ class TermTails:
         self, index: int, end: int, term: int, commit_hint: int, log_ms: int, now_ms: int, *, led: bool
     ) -> None:
         """Record an applied entry. `led` means that its own leader is alive and announced it as committed."""
-        if term != self._term:
-            self._end_term()
-            self._term = term
-        if led:
-            responded = self._responded_runs
-            responded.append((now_ms, self._responded_end, end, index))
-            # A replica that is catching up applies old entries late. The log shows that their responses are old too.
-            hints, responded_long_ago = self._hints, 0
-            hints.append((log_ms, commit_hint))
-            while log_ms - hints[0][0] > _IN_TRANSIT_MS:
-                responded_long_ago = hints.popleft()[1]
-            while now_ms - responded[0][0] > _IN_TRANSIT_MS or responded[0][3] <= responded_long_ago:
-                responded.popleft()
-            self._open.clear()
-            self._responded_end = end
+        if not led:
+            self.add(index, end, term, commit_hint)
             return
+        if term != self._term:
+            self._begin_term(term)
+        responded = self._responded_runs
+        responded.append((now_ms, self._responded_end, end, index))
+        # A replica that is catching up applies old entries late. The log shows that their responses are old too.
+        hints, responded_long_ago = self._hints, 0
+        hints.append((log_ms, commit_hint))
+        while log_ms - hints[0][0] > _IN_TRANSIT_MS:
+            responded_long_ago = hints.popleft()[1]
+        while now_ms - responded[0][0] > _IN_TRANSIT_MS or responded[0][3] <= responded_long_ago:
+            responded.popleft()
+        self._open.clear()
+        self._responded_end = end
+
+    def add(self, index: int, end: int, term: int, commit_hint: int) -> None:
+        """Record the log's next entry, whose own leader has not announced it to this replica."""
+        if term != self._term:
+            self._begin_term(term)
         self._open.append((index, end))
         while self._open and self._open[0][0] <= commit_hint:
             self._responded_end = self._open.popleft()[1]
@@ -236,25 +241,26 @@ class TermTails:
         if late:
             self._tails.append((late[0], self._responded_runs[-1][2]))
 
-    def became_leader(self, now_ms: int) -> None:
-        """Record that this replica is the next leader."""
-        responded = self._responded_runs
-        self.relaying = (
-            range(responded[0][1], responded[-1][2]) if responded and now_ms - responded[-1][0] <= LOSS_MS else range(0)
-        )
+    def became_leader(self, now_ms: int) -> TermTails:
+        """Return the tails for this replica's term. Its unapplied entries go only there, since they may be replaced."""
+        own, responded = TermTails(), self._responded_runs
+        own._term, own._responded_end = self._term, self._responded_end
+        own._open, own._tails = self._open.copy(), self._tails.copy()
+        if responded and now_ms - responded[-1][0] <= LOSS_MS:
+            own.relaying = range(responded[0][1], responded[-1][2])
+        return own
 
-    def _end_term(self) -> None:
-        """Record that all entries of the newest leader are applied, so no hint tells of its remaining responses."""
+    def _begin_term(self, term: int) -> None:
+        """Close the previous term, of whose remaining responses no later hint tells."""
         if self._open:
             end = self._open[-1][1]
             self._tails.append((self._responded_end, end))
             self._open.clear()
             self._responded_end = end
+        self._term = term
 
     def __contains__(self, position: int) -> bool:
-        if self._open and self._responded_end <= position < self._open[-1][1]:
-            return True
-        return any(start <= position < end for start, end in self._tails)
+        return position >= self._responded_end or any(start <= position < end for start, end in self._tails)
 
 
 _Range = tuple[int, int, Response | RunResponse, int]
@@ -311,9 +317,9 @@ class ResponseTracker:
             and through(response.reply)
         )
 
-    def suspects(self, key: int, newest: int, applied_end: int, now_ms: int, *, relayed: bool) -> list[Suspect]:
+    def suspects(self, key: int, newest: int, now_ms: int, *, relayed: bool) -> list[Suspect]:
         """Return the messages with this id key that may be resent, oldest first. The last one is always `newest`."""
-        earlier = [self._suspect(position, applied_end, now_ms, relayed) for position in self._earlier.pop(key, ())]
+        earlier = [self._suspect(position, now_ms, relayed) for position in self._earlier.pop(key, ())]
         forwarded = [
             each for each in earlier if not each.silent_ms and each.sender and _forwarded_by(each.sender.response.reply)
         ]
@@ -321,7 +327,7 @@ class ResponseTracker:
         found.sort(key=lambda each: each.position)
         if found:
             self._earlier[key] = [each.position for each in found]
-        return [*found, self._suspect(newest, applied_end, now_ms, relayed)]
+        return [*found, self._suspect(newest, now_ms, relayed)]
 
     def followed(self, key: int, newest: int) -> None:
         """Keep `newest` as a suspect: another message with its id was stored while it was unacknowledged."""
@@ -331,13 +337,13 @@ class ResponseTracker:
         """Record a retry. Its client now waits for this response instead of the original one."""
         self._retried[position] = LastSend(response, self._clock.wall_ms(), retry)
 
-    def _suspect(self, position: int, applied_end: int, now_ms: int, relayed: bool) -> Suspect:
+    def _suspect(self, position: int, now_ms: int, relayed: bool) -> Suspect:
         sender = self._retried.get(position)
         if sender is None:
             if relayed and self._is_disconnected(position):
                 return Suspect(position, math.inf)
             if position < self._began:
-                return Suspect(position, math.inf if position >= applied_end or position in self._tails else 0)
+                return Suspect(position, math.inf if position in self._tails else 0)
             sender = self._first_sender(position)
         return Suspect(position, 0 if sender is None else _silent_until(sender, now_ms), sender)
 

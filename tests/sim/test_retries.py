@@ -259,7 +259,8 @@ def test_a_response_lost_to_power_loss_is_recognised_if_the_node_returns_before_
     run(scenario)
 
 
-def test_a_resend_is_stored_if_an_entry_that_the_next_leader_has_yet_to_apply_shows_the_response() -> None:
+@pytest.mark.parametrize("waits", [True, False], ids=["after the election", "during the election"])
+def test_a_resend_is_stored_if_an_entry_that_the_next_leader_has_yet_to_apply_shows_the_response(waits: bool) -> None:
     async def scenario(group: Group) -> None:
         sim, leader = group.sim, group.leader
         await group.other.kill()  # so that only the leader can succeed itself
@@ -272,7 +273,9 @@ def test_a_resend_is_stored_if_an_entry_that_the_next_leader_has_yet_to_apply_sh
         await leader.kill()
         sim.net.heal()
         await leader.start()
-        assert await sim.until(lambda: sim.leader(group.name) is leader, 10)
+        assert await sim.until(
+            lambda: sim.leader(group.name) is leader if waits else sim.replica(leader, group.name), 10
+        )
         assert (await (await group.connect(leader)).send(TOPIC, "M")).positions
         assert await group.stored() == {"M": 2, "X": 1}
 
