@@ -11,6 +11,7 @@ from tests.directory.senders import SENDERS, prepare_dead_letters
 from tests.directory.site import GROUPS, OUTAGES, A, B, Outage, run, succeeded
 from trimq import Start
 from trimq.admin.new_topic import new_topic
+from trimq.admin.topics import as_edits
 from trimq.backup.restore import restore
 from trimq.backup.save import save
 from trimq.client.routes import ROUTE_REFRESH_S
@@ -213,24 +214,29 @@ def test_an_ordered_task_respects_that_strict_order_was_turned_off(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_strict_topic_is_restored_to_brokers_without_strict_order(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("lacking", [{"order.strict"}, {"order.strict", "reserve.for.group"}], ids=["0.4", "0.3"])
+def test_a_task_s_topic_is_restored_to_brokers_that_lack_its_attributes(lacking, tmp_path, monkeypatch, caplog):
+    attributes = {"order.strict": "true", "reserve.for.group": "g"}
+
     def quietly(_):
         return lambda _: None
 
     async def scenario(cluster):
         async with cluster.sim.client() as mq:
             await mq.admin.create_topic("t", queues=2)
-            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            await mq.admin.update_topic("t", attributes=as_edits(attributes))
             await mq.send("t", "text", order_key="a key")
             await save(mq, tmp_path / "backup", (), quietly)
         await cluster.start_afresh()
-        monkeypatch.delitem(ATTRIBUTES, "order.strict")
+        for name in lacking:
+            monkeypatch.delitem(ATTRIBUTES, name)
         async with cluster.sim.client() as mq, mq.pull() as reader:
             await restore(mq, tmp_path / "backup", (), {}, quietly)
             assert [each.text async for each in reader.iterate("t")] == ["text"]
+            assert (await mq.admin.topic_info("t")).brokers[A].attributes.keys() == attributes.keys() - lacking
 
     run(scenario)
-    assert "lacks order.strict" in caplog.text
+    assert {name for name in attributes if f"lacks {name}" in caplog.text} == lacking
 
 
 STRICT_CHANGES = {
@@ -256,18 +262,21 @@ def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(ch
             await mq.admin.create_topic("t", queues=2, groups=[A])
             await trio.sleep(1)
             await mq.admin.update_topic("t", attributes="+order.strict=true")
-            await mq.send("t", "text", order_key="a key")
+            before = [(await mq.send("t", "text", order_key=key)).queue for key in KEYS]
             with pytest.raises(BadRequest, match="stop its senders"):
                 await STRICT_CHANGES[change](mq.admin)
             await mq.admin.create_topic("t", queues=2)  # as a program does at each start
             assert len(await mq.admin.topic_queues("t")) == 2
             if remedy == "wait":
                 async with mq.pop("t", group="g", start=Start.FIRST) as consumer:
-                    await (await anext(consumer)).ack()
+                    for _ in KEYS:
+                        await (await anext(consumer)).ack()
                 await STRICT_CHANGES[change](mq.admin)
             else:
                 await STRICT_CHANGES[change](mq.admin, force=True)
             await trio.sleep(1)
             assert len(await mq.admin.topic_queues("t")) > 2
+        async with cluster.sim.client() as mq:  # so a key's new messages could overtake its unfinished ones
+            assert [(await mq.send("t", "text", order_key=key)).queue for key in KEYS] != before
 
     run(scenario)

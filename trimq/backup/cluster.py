@@ -45,6 +45,7 @@ from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
     KEEP_BYTES,
+    KEEP_FOR_GROUP,
     KEEP_TIME,
     STRICT_ORDER,
     TopicConfig,
@@ -495,14 +496,15 @@ async def _put_topic(session: Session, broker: str, config: TopicConfig, perm: i
 
 
 async def _put_edits(put: Callable[..., Awaitable[object]], topic: str, edits: Sequence[str]) -> None:
-    """Set a copy's attributes, without strict order if its broker lacks that. An ordered task sets it unasked."""
+    """Set a copy's attributes. If its broker lacks one that tasks set unasked, leave that out, the newest first."""
     try:
         await put(attributes=",".join(edits))
     except (BadRequest, BrokerError) as error:
-        if error.reason != Reason.UNKNOWN_ATTRIBUTE or not any(STRICT_ORDER in edit for edit in edits):
+        unasked = [name for name in (STRICT_ORDER, KEEP_FOR_GROUP) if any(name in edit for edit in edits)]
+        if error.reason != Reason.UNKNOWN_ATTRIBUTE or not unasked:
             raise
-        log.warning("the copy of %s lacks %s, which its broker does not support", topic, STRICT_ORDER)
-        await put(attributes=",".join(edit for edit in edits if STRICT_ORDER not in edit))
+        await _put_edits(put, topic, [edit for edit in edits if unasked[0] not in edit])
+        log.warning("the copy of %s lacks %s, which its broker does not support", topic, unasked[0])
 
 
 async def set_offsets(
