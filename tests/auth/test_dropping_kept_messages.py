@@ -17,12 +17,12 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_the_right_to_create_is_not_enough(change):
+@pytest.mark.parametrize(("change", "is_kept"), [*((each, True) for each in CHANGES), ("fewer queues", False)])
+def test_the_right_to_create_is_not_enough(change, is_kept):
     @in_cluster(Setup(accounts=True), groups=1)
     async def scenario(cluster, root):
         await root.admin.create_account("web", secret=SECRET, rights=rights_of(send=["bill"], create=["bill"]))
-        await root.admin.create_topic("bill", queues=4, until_done=True)
+        await root.admin.create_topic("bill", queues=4, until_done=is_kept)
         for _ in range(8):
             await root.send("bill", "job")
         ext = CreateTopicHeader(topic="bill", perm=6, **CHANGES[change]).to_ext()

@@ -190,6 +190,15 @@ def test_a_job_that_is_removed_unrun_is_never_taken_for_done(reason):
 
 
 @in_cluster()
+async def test_the_wait_for_a_job_that_stores_no_result_ends(cluster, mq):
+    app, bill, _, _ = shop(cluster.connect)
+    async with app.open():
+        job = await bill.options(result=False).send("ok")
+        with pytest.raises(JobFailed, match="is done, but has no result"):
+            await bill.job(job.id).result(timeout=timedelta(minutes=2))
+
+
+@in_cluster()
 async def test_the_wait_for_a_job_of_a_deleted_topic_ends(cluster, mq):
     app, bill, _, _ = shop(cluster.connect)
     async with app.sending():
