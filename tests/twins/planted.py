@@ -85,7 +85,6 @@ NEEDS: dict[str, Need] = {
     "retries: attempts are not counted": FAILING,
     "retries: buried elsewhere": FAILING,
     "ordered: a consumer runs ahead": step(a.Send, ("ordered push",), keys=(1, 3), takes_s=(0.2, 3)),
-    "together: an atomic send is several": step(a.SendTogether, call=("send_atomic",)),
     "filters: the last tag is forgotten": filters,
     "filters: conditions always hold": step(a.Broadcast),
     "broadcast: the members share": step(a.Broadcast),
@@ -177,6 +176,9 @@ RARE = {
         Layout(), Service(), a.Send(), a.Wait(), e.Outage(how="freeze", seconds=20), a.Send(count=8, apart_s=0.4)
     ),
     "together: a batch goes one by one": _program(Layout(), Service("push"), a.Send(count=20), a.SendTogether(count=8)),
+    "together: an atomic send is several": _program(
+        Layout(), Service("push"), a.Send(count=20), a.SendTogether(call="send_atomic", count=8)
+    ),
     "ordered: locks for everybody": _program(
         Layout(level=6), Service("ordered push"), a.Send(count=8, takes_s=12), e.RestartWorkers(after_s=2)
     ),
