@@ -11,7 +11,7 @@ from zlib import crc32
 
 from broker.cluster.catalog_entries import Catalog
 from broker.consuming.position.cursor import Cursor
-from broker.consuming.subscriptions.registry import SubscriptionRegistry
+from broker.consuming.subscriptions.starts import Starts
 from broker.metadata import retry_topics
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
@@ -38,7 +38,7 @@ def planted(seed: int) -> Callable[[Any], None]:
 @planted(seed=50582)
 def start_is_guessed() -> Any:
     """The client picks the start of a queue with no committed offset, even one added after the subscription."""
-    return patch.object(SubscriptionRegistry, "start", lambda *_: None)
+    return patch.object(Starts, "known", lambda *_, **__: None)
 
 
 @planted(seed=24)

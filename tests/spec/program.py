@@ -133,14 +133,14 @@ def _run(
         ended = trio.current_time()
 
     violation, disabled = None, logging.root.manager.disable
-    logging.disable(logging.NOTSET if log else logging.CRITICAL)
-    try:
-        with tempfile.TemporaryDirectory() as folder, simulated_tools(), counting(reached), patch():
+    with tempfile.TemporaryDirectory() as folder, simulated_tools(), counting(reached), patch():
+        logging.disable(logging.NOTSET if log else logging.CRITICAL)
+        try:  # a patch that cannot be applied is no violation
             run_simulation(scenario, seed=program.seed, settings=program.setup.settings(), limit_s=inf)
-    except Exception as error:
-        violation = _as_violation(error)
-    finally:
-        logging.disable(disabled)
+        except Exception as error:
+            violation = _as_violation(error)
+        finally:
+            logging.disable(disabled)
     return Result(replace(program, steps=tuple(ran)), violation, ended, reached)
 
 
