@@ -28,5 +28,5 @@ PYTHON
 fi
 # This uses the checkout's sources, and the compiled modules that `deploy/setup-venv.sh` built in it.
 $venv/bin/python -m pytest -q -n auto --maxprocesses 4 --dist worksteal -m "not (slow or long or interop)" \
-  tests/wire tests/message tests/remoting tests/typed tests/namesrv tests/auth/test_accounts.py \
+  tests/wire tests/message tests/remoting tests/typed tests/namesrv tests/auth/test_accounts.py tests/metadata \
   tests/client/test_with_broker.py tests/cli/test_admin.py tests/cli/test_sending.py "tests/sim/test_sim.py::test_a_seeded_run_has_no_loss_duplicates_or_reordering" "$@"

@@ -63,3 +63,8 @@ def test_offsets_are_copied_when_they_change_and_not_for_the_snapshot() -> None:
     state.offsets.drop_topic(1)
     assert encode() == before
     assert [state.offsets.of_group(gid) for gid in (1, 2)] == [{key_of(2, 0): 6}, {key_of(2, 0): 5}]
+
+
+def test_values_that_span_the_decoder_s_reads_are_intact():
+    rows = {f"row {number}": bytes([number % 251]) * (number % 97) for number in range(2_000)}
+    assert decode_snapshot(encode_snapshot(rows)) == rows
