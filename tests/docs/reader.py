@@ -46,7 +46,7 @@ VARYING = {
     r"\b\d+(\.\d+)? ?(m?s|m|h|MB)\b( \d+[sm]\b)?": "AMOUNT",
     r"\b127(\.\d+){2}\.(\d+)(:\d+)?": r"HOST\2",
     r"\bpid \d+|\S+@\d+#\w+": "PROCESS",
-    r"(?<![\w.:/])/(home|tmp)/\S*/": "FOLDER/",
+    r"(?<![\w.:/])(~|/home|/tmp)/\S*/": "FOLDER/",
     r"(?<=queue )\d+(?=, offset)|(?<=[ae]:)\d+(?=@)": "QUEUE",
     r"\b(leader|follower)\b": "ROLE",
     r"(?<=killed )n\d|n\d(?= leads)": "NODE",
