@@ -1061,8 +1061,8 @@ class PopConsumer:
         One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
         per queue at a time.
 
-        Once one of the messages has had its block or an outcome, those after it count as not started: closing the
-        consumer releases them. `keep_invisible` extends them while one of the blocks runs.
+        Once one of the messages has had its block or an outcome, those after it count as not started, and use no
+        attempt if the consumer closes. `keep_invisible` extends them while one of the blocks runs.
         """
         return [
             Received(each, self._portal)
