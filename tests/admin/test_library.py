@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -160,6 +161,29 @@ async def reject_all(mq):
     async with mq.pop("T", group="billing", start=trimq.Start.FIRST) as consumer:
         with trio.move_on_after(2):
             await consumer.run(reject)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("down_s", [0, 60])
+@pytest.mark.parametrize(("method", "subject"), [("browse", "T"), ("browse_dead_letters", "billing")])
+async def test_later_pages_name_the_gap_of_the_first(monkeypatch, autojump_clock, method, subject, down_s):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        browse = partial(getattr(mq.admin, method), subject, limit=1)
+        await reject_all(mq)
+        await site.lose_group()
+        await trio.sleep(down_s)
+        async with mq.admin.session.partial_results():
+            first = await browse()
+        for node in site.a.nodes:
+            await node.start()
+        await trio.sleep(15)
+
+        async with mq.admin.session.partial_results() as gaps:
+            assert (await browse(cursor=first.cursor)).cursor == ""
+        assert list(gaps) == ["broker-a"]
+        with pytest.raises(NoRoute, match="the first page lacks replica group broker-a"):
+            await browse(cursor=first.cursor)
+        await browse(cursor=(await browse()).cursor)
 
 
 @pytest.mark.trio

@@ -23,7 +23,7 @@ from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
 from trimq.admin.job_states import JobQuery
 from trimq.admin.redriven import redrive_progress
-from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available
+from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available, skips_failures
 from trimq.admin.topic_requests import readers_of
 from trimq.admin.topics import report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
@@ -60,7 +60,6 @@ __all__ = [
     "Transactions",
     "known_queue",
     "read_page",
-    "require_continued",
     "transactions_at",
 ]
 
@@ -74,6 +73,7 @@ READ_MAX = 256
 GAP_MAX = 4096
 """The maximum number of offsets to skip in one step where compaction has left a gap."""
 UNTRACKABLE = "progress is unavailable because the topic has logical queues"
+_OMITTED = ":omitted"
 _STEPS = {"Pub": 0, "SubBefore": 1, "SubAfter": 2}
 
 
@@ -121,11 +121,13 @@ class MessagePage:
     """The number of messages examined, whether or not they matched."""
     ends: Mapping[Queue, int]
     """The end offsets of the queues at the time of the call, for use as `newer_than`."""
+    omitted: Sequence[str] = ()
+    """The replica groups that failed when paging began within `partial_results`. All pages lack messages of theirs."""
 
     @property
     def newest_cursor(self) -> str:
         """The cursor of the newest page at the time of the call. Later messages do not shift it."""
-        return _write_cursor(self.ends)
+        return _write_cursor(self.ends, self.omitted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +205,7 @@ class MessageAdmin(AdminBase):
             raise group_is_down(queue.group)
         page = await read_page(
             self._instance,
+            self._routed,
             topic,
             lambda message: contains in message.body,
             queue=queue,
@@ -212,7 +215,6 @@ class MessageAdmin(AdminBase):
             newer_than=newer_than,
         )
         if queue is None:
-            await require_continued(self._routed, topic, cursor, page)
             for held in await unreadable_queues(self._routed, topic):
                 is_recent = since is None or held.last_ms >= to_ms(since)
                 if is_recent and held.end > (newer_than or {}).get(held.queue, 0):
@@ -549,6 +551,7 @@ class _Scan:
 
 async def read_page(
     instance: Instance,
+    session: Session,
     topic: str,
     matches: Callable[[Received], bool],
     *,
@@ -558,10 +561,19 @@ async def read_page(
     since: datetime | None = None,
     newer_than: Mapping[Queue, int] | None = None,
 ) -> MessagePage:
-    """Merge a topic's queues by store time. The cursor lists the position in each queue that has more messages."""
+    """Merge a topic's queues by store time.
+
+    The cursor has the position in each queue with more messages, and the replica groups that the first page lacks.
+    """
     if not 0 < limit <= PAGE_MAX:
         raise BadRequest(f"limit must be between 1 and {PAGE_MAX}, got {limit}")
-    positions, forward = _read_cursor(topic, cursor), since is not None
+    positions, omitted = _read_cursor(topic, cursor)
+    forward = since is not None
+    for group in omitted:
+        with optional(group):
+            raise NoRoute(f"the first page lacks replica group {group}", advice="start from the first page")
+    if queue is None and not cursor and skips_failures():
+        omitted = set((await session.cluster(topic=topic)).missing)
     deadline = anyio.current_time() + SCAN_S
     ends: dict[Queue, int] = {}
     async with open_pull_consumer(instance, PullOptions()) as reader:
@@ -595,14 +607,16 @@ async def read_page(
                 found.append(message)
             if anyio.current_time() < deadline:
                 await scans[number].fill(reader, deadline)
+    if not cursor:
+        omitted |= {each.group for each in queues if each not in ends}
+    elif queue is None and (skipped := [each for each in positions if each not in ends]):
+        await _require_gone(session, topic, skipped)
     left = {it.queue: it.position for it in scans if it.buffer or it.stalled}
-    return MessagePage(found, _write_cursor(left), scanned, ends)
+    return MessagePage(found, _write_cursor(left, sorted(omitted)), scanned, ends, tuple(sorted(omitted)))
 
 
-async def require_continued(session: Session, topic: str, cursor: str, page: MessagePage) -> None:
-    """Raise `NoRoute` if a page lacks a queue of its cursor that still exists. The next cursor would omit that."""
-    if not (skipped := [each for each in _read_cursor(topic, cursor) if each not in page.ends]):
-        return
+async def _require_gone(session: Session, topic: str, skipped: Sequence[Queue]) -> None:
+    """Raise `NoRoute` if a queue that a page has skipped still exists. The next cursor would omit it."""
     route, cluster = await session.route(topic), await session.cluster()
     counts = {each.brokerName: each.readQueueNums for each in route.queueDatas} if route else {}
     leaderless = {name for name, each in cluster.brokerAddrTable.items() if not leader_of(each)}
@@ -611,17 +625,23 @@ async def require_continued(session: Session, topic: str, cursor: str, page: Mes
             raise NoRoute(f"cannot continue in queue {queue}", advice="try again, or start from the first page")
 
 
-def _write_cursor(positions: Mapping[Queue, int]) -> str:
-    return ",".join(f"{queue.group}:{queue.id}@{offset}" for queue, offset in positions.items())
+def _write_cursor(positions: Mapping[Queue, int], omitted: Sequence[str]) -> str:
+    if not positions:
+        return ""
+    parts = [f"{queue.group}:{queue.id}@{offset}" for queue, offset in positions.items()]
+    return ",".join([*parts, *(group + _OMITTED for group in omitted)])
 
 
-def _read_cursor(topic: str, cursor: str) -> dict[Queue, int]:
-    positions = {}
+def _read_cursor(topic: str, cursor: str) -> tuple[dict[Queue, int], set[str]]:
+    positions, omitted = {}, set()
     for part in cursor.split(",") if cursor else ():
-        if not (found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part)):
+        if found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part):
+            positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
+        elif part.endswith(_OMITTED):
+            omitted.add(part.removesuffix(_OMITTED))
+        else:
             raise BadRequest(f"invalid page cursor {cursor[:80]!r}")
-        positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
-    return positions
+    return positions, omitted
 
 
 def _messages(body: bytes, group: str) -> list[Received]:
