@@ -38,12 +38,23 @@ from broker.store.fs import offload
 from broker.store.message_store import MessageStore
 from trimq.env import Clock
 from trimq.remoting.listening import host_of
-from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
+from trimq.wire.body.account import (
+    IN_USE_S,
+    REPLACES,
+    AclInfo,
+    AuditLine,
+    PolicyEntry,
+    PolicyInfo,
+    SecretInfo,
+    UserInfo,
+    policies_digest,
+)
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE, REVOKED
 from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
 from trimq.wire.headers.base import Header
 from trimq.wire.paging import Page
+from trimq.wire.reasons import Reason
 from trimq.wire.signature import check_name, check_secret
 
 __all__ = ["AccountAdmin"]
@@ -166,6 +177,7 @@ class AccountAdmin(Component):
         """Add policies to an account, replacing any existing policy for the same resource."""
         user = AclInfo.from_json(request.command.body)
         account = self._subject(request.ext.get("subject") or user.subject or "")
+        await self._require_unchanged(account, request)
         try:
             new = [policy.check() for policy in _policies(user)]
         except ValueError as problem:
@@ -180,6 +192,7 @@ class AccountAdmin(Component):
     async def delete_policies(self, request: Request) -> bytes:
         """Delete an account's policies for one resource, or all of them."""
         account = self._subject(request.ext.get("subject", ""))
+        await self._require_unchanged(account, request)
         resource, fallback = request.ext.get("resource", ""), _is_fallback(request.ext.get("policyType"))
         named = [policy for policy in account.policies if resource in ("", policy.resource)]
         if resource and not named and REVOKED not in request.ext:  # a revocation reports what it did not find
@@ -193,6 +206,15 @@ class AccountAdmin(Component):
         what = f"changed {account.name}: no policy for {resource or 'any resource'}"
         await self.put(replace(account, policies=left), request, what, _revoked(request, ACTIONS))
         return request.success()
+
+    async def _require_unchanged(self, account: Account, request: Request) -> None:
+        """Refuse to replace other policies than the sender has read. Otherwise return without a checkpoint."""
+        if REPLACES not in request.ext:
+            return
+        if request.ext[REPLACES] != policies_digest(_acl(account), request.ext.get("resource", "")):
+            await self._admission.settle()  # so that its next read has that change
+            text = f"the rights of {account.name} have changed meanwhile: repeat the command"
+            raise Refused(ResponseCode.SYSTEM_ERROR, text, Reason.POLICIES_CHANGED.ext)
 
     @route(RequestCode.AUTH_GET_ACL, right=LOGIN, destructive=True)
     async def get_policies(self, request: Request) -> bytes:

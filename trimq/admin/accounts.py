@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import string
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,7 +23,17 @@ from trimq.admin.rules import Rule, group_overlaps
 from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outcome, Session
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo, encoded_names_of
+from trimq.wire.body.account import (
+    IN_USE_S,
+    REPLACES,
+    AclInfo,
+    AuditLine,
+    PolicyEntry,
+    PolicyInfo,
+    UserInfo,
+    encoded_names_of,
+    policies_digest,
+)
 from trimq.wire.body.base import convert_body, decode_body, encode_body
 from trimq.wire.body.catalog import ACCOUNT, REVOKED, AccountRecord, CatalogEntry, combine, scope
 from trimq.wire.body.quotas import LEVEL_8_QUOTAS
@@ -55,6 +66,8 @@ log = library_log(__name__)
 T = TypeVar("T")
 
 SECRET_LENGTH: Final = 32
+CONFLICTS_MAX: Final = 20
+"""How often a change of rights is repeated because another came first, beyond once for each right."""
 _EVERYWHERE: Final = scope(None)
 RIGHTS: Final = {
     "send": ("Topic", "Pub"),
@@ -705,30 +718,52 @@ async def change_rights(
     Returns those of `rights` that the account had before. With `broker`, the change stays in that replica group.
     With `exact`, the resources lose their grants by address.
     """
-    subject = {"subject": f"User:{name}", **scope(broker)}
-    before = await acl_of(session, leader, name)
-    known = allowed_actions(before)
-    for resource in dict.fromkeys(resource for resource, _ in rights):
+
+    async def replace_policies(acl: AclInfo | None, resource: str) -> None:
         named = {action for each, action in rights if each == resource}
-        actions = sorted(known.get(resource, set()) - named if take else known.get(resource, set()) | named)
+        known = allowed_actions(acl).get(resource, set())
+        actions = sorted(known - named if take else known | named)
         # The broker replaces all policies of a resource, so the unchanged ones must be sent again.
-        entries = _restrictions(before, resource, lifted=set() if take else named)
+        entries = _restrictions(acl, resource, lifted=set() if take else named)
         if not exact:
-            entries += _grants_by_address(before, resource, revoked=named if take else set())
+            entries += _grants_by_address(acl, resource, revoked=named if take else set())
         if actions:
             entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
-        ext = {**subject, "resource": resource, REVOKED: ",".join(sorted(named))} if take else subject
-        if not entries:
+        ext = {"subject": f"User:{name}", "resource": resource, REPLACES: policies_digest(acl, resource)}
+        ext |= scope(broker)
+        if take:
+            ext[REVOKED] = ",".join(sorted(named))
+        if entries:
+            changed = AclInfo(subject=ext["subject"], policies=[PolicyInfo(policyType="Custom", entries=entries)])
+            await session.request(leader, RequestCode.AUTH_UPDATE_ACL, ext, changed.to_json())
+        else:
             await session.request(leader, RequestCode.AUTH_DELETE_ACL, ext)
-            continue
-        acl = AclInfo(subject=subject["subject"], policies=[PolicyInfo(policyType="Custom", entries=entries)])
-        await session.request(leader, RequestCode.AUTH_UPDATE_ACL, ext, acl.to_json())
-    rules = [rule for rule in (_rules(before) if before else ()) if rule.allow and not rule.default]
-    had = {(rule.resource, action) for rule in rules for action in rule.actions}
+
+    acl = await acl_of(session, leader, name)
+    had, conflicts = _granted(acl, rights), 0
+    resources = deque(dict.fromkeys(resource for resource, _ in rights))
+    while resources:
+        try:
+            await replace_policies(acl, resources[0])
+        except BrokerError as error:
+            conflicts += 1
+            if error.reason != Reason.POLICIES_CHANGED or conflicts > len(rights) + CONFLICTS_MAX:
+                raise
+            acl = await acl_of(session, leader, name)
+            had |= _granted(acl, [right for right in rights if right[0] in resources])
+        else:
+            resources.popleft()
+    return [right for right in rights if right in had]
+
+
+def _granted(acl: AclInfo | None, rights: Rights) -> set[tuple[str, str]]:
+    """Return those of `rights` that a custom policy grants, from any address."""
+    rules = [rule for rule in (_rules(acl) if acl else ()) if rule.allow and not rule.default]
+    named = {(rule.resource, action) for rule in rules for action in rule.actions}
     whole = {
-        each.resource for each in _custom_entries(before, "Allow") if each.sourceIps and "All" in (each.actions or ())
+        each.resource for each in _custom_entries(acl, "Allow") if each.sourceIps and "All" in (each.actions or ())
     }
-    return [right for right in rights if right in had or right[0] in whole]
+    return {right for right in rights if right in named or right[0] in whole}
 
 
 def _custom_entries(acl: AclInfo | None, decision: str) -> list[PolicyEntry]:

@@ -58,6 +58,8 @@ class Reason(StrEnum):
     """The transaction has already ended with another outcome."""
     ALREADY_RECALLED = "already_recalled"
     """An earlier request has recalled the delayed message."""
+    POLICIES_CHANGED = "policies_changed"
+    """Another request has changed the policies since the sender read them."""
     MESSAGE_GONE = "message_gone"
     """A message that is sent back is no longer in the log."""
     LEVEL_TOO_LOW = "level_too_low"

@@ -5,10 +5,14 @@
 
 from __future__ import annotations
 
-from trimq.wire.body.base import I64, UNSET, Body, Optional
+from hashlib import blake2b
+from typing import Final
+
+from trimq.wire.body.base import I64, UNSET, Body, Optional, encode_body
 
 __all__ = [
     "IN_USE_S",
+    "REPLACES",
     "AclInfo",
     "AuditLine",
     "PolicyEntry",
@@ -16,7 +20,11 @@ __all__ = [
     "SecretInfo",
     "UserInfo",
     "encoded_names_of",
+    "policies_digest",
 ]
+
+REPLACES: Final = "replaces"
+"""The header field of a change of policies that has the `policies_digest` which its sender has read for `resource`."""
 
 IN_USE_S = 3_600.0
 """An older secret counts as in use for this long after a request that was signed with it."""
@@ -77,6 +85,17 @@ class AuditLine(Body, frozen=True, kw_only=True):
     account: str = ""
     address: str = ""
     what: str = ""
+
+
+def policies_digest(acl: AclInfo | None, resource: str) -> str:
+    """Return a digest of an account's policies for one resource."""
+    fields = [
+        (policy.policyType, entry.decision, entry.actions, entry.sourceIps)
+        for policy in (acl and acl.policies) or ()
+        for entry in policy.entries or ()
+        if entry.resource == resource
+    ]
+    return blake2b(encode_body(fields), digest_size=16).hexdigest()
 
 
 def encoded_names_of(namespace: str) -> str:
