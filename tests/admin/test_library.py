@@ -164,24 +164,32 @@ async def reject_all(mq):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("down_s", [0, 60])
-@pytest.mark.parametrize(("method", "subject"), [("browse", "T"), ("browse_dead_letters", "billing")])
-async def test_later_pages_name_the_gap_of_the_first(monkeypatch, autojump_clock, method, subject, down_s):
+@pytest.mark.parametrize("fault", ["down", "long down", "write-only"])
+@pytest.mark.parametrize(
+    ("method", "subject", "topic"), [("browse", "T", "T"), ("browse_dead_letters", "billing", "%DLQ%billing")]
+)
+async def test_later_pages_report_the_gap_of_the_first(monkeypatch, autojump_clock, method, subject, topic, fault):
     async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
         browse = partial(getattr(mq.admin, method), subject, limit=1)
         await reject_all(mq)
-        await site.lose_group()
-        await trio.sleep(down_s)
+        if fault == "write-only":
+            await mq.admin.update_topic(topic, perm=2, broker="broker-a")
+        else:
+            await site.lose_group()
+        await trio.sleep(60 if fault == "long down" else 2)
         async with mq.admin.session.partial_results():
             first = await browse()
-        for node in site.a.nodes:
-            await node.start()
+        if fault == "write-only":
+            await mq.admin.update_topic(topic, perm=6, broker="broker-a")
+        else:
+            for node in site.a.nodes:
+                await node.start()
         await trio.sleep(15)
 
         async with mq.admin.session.partial_results() as gaps:
             assert (await browse(cursor=first.cursor)).cursor == ""
-        assert list(gaps) == ["broker-a"]
-        with pytest.raises(NoRoute, match="the first page lacks replica group broker-a"):
+        assert list(gaps) == [topic]
+        with pytest.raises(NoRoute, match="could not be read for the first page"):
             await browse(cursor=first.cursor)
         await browse(cursor=(await browse()).cursor)
 

@@ -29,7 +29,7 @@ from msgspec import to_builtins
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import GroupAdmin, put_group
-from trimq.admin.messages import FOREVER_MS, read_page
+from trimq.admin.messages import FOREVER_MS, MessagePage, carry_gaps, read_page, require_continued
 from trimq.admin.redriven import redrive_marks, redrive_progress
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, has_gaps, in_parallel, optional
@@ -327,8 +327,15 @@ class DeadLetterAdmin(AdminBase):
             it = letter(message)
             return contains in it.body and (not reason or it.has_reason(*reason)) and not (only_open and it.redriven)
 
-        page = await read_page(self._instance, self._routed, topic, matches, limit=limit, cursor=cursor)
-        await _require_readable(self._instance, self._routed, group, only_open=only_open)
+        async def read(cursor: str) -> MessagePage:
+            with optional(topic):
+                await self._routed.require_all(topic=topic)
+            page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
+            await require_continued(self._routed, topic, cursor, page)
+            await _require_readable(self._instance, self._routed, group, only_open=only_open)
+            return page
+
+        page = await carry_gaps(read, topic, cursor)
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
 
     async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:

@@ -10,9 +10,9 @@ from __future__ import annotations
 import enum
 import re
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from heapq import heappop, heappush
@@ -23,7 +23,7 @@ from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
 from trimq.admin.job_states import JobQuery
 from trimq.admin.redriven import redrive_progress
-from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available, skips_failures
+from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available, skipped_failures
 from trimq.admin.topic_requests import readers_of
 from trimq.admin.topics import report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
@@ -58,8 +58,10 @@ __all__ = [
     "Track",
     "TrackKind",
     "Transactions",
+    "carry_gaps",
     "known_queue",
     "read_page",
+    "require_continued",
     "transactions_at",
 ]
 
@@ -73,7 +75,7 @@ READ_MAX = 256
 GAP_MAX = 4096
 """The maximum number of offsets to skip in one step where compaction has left a gap."""
 UNTRACKABLE = "progress is unavailable because the topic has logical queues"
-_OMITTED = ":omitted"
+_PARTIAL = ",partial"
 _STEPS = {"Pub": 0, "SubBefore": 1, "SubAfter": 2}
 
 
@@ -121,13 +123,13 @@ class MessagePage:
     """The number of messages examined, whether or not they matched."""
     ends: Mapping[Queue, int]
     """The end offsets of the queues at the time of the call, for use as `newer_than`."""
-    omitted: Sequence[str] = ()
-    """The replica groups that failed when paging began within `partial_results`. All pages lack messages of theirs."""
+    is_partial: bool = False
+    """Whether the first page had a gap within `partial_results`. Later pages lack the same queues."""
 
     @property
     def newest_cursor(self) -> str:
         """The cursor of the newest page at the time of the call. Later messages do not shift it."""
-        return _write_cursor(self.ends, self.omitted)
+        return _marked(_write_cursor(self.ends)) if self.is_partial else _write_cursor(self.ends)
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,30 +198,35 @@ class MessageAdmin(AdminBase):
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only, or were when the first page
+        was read within `partial_results`. In that case, start again without a cursor.
         """
-        if queue is None:
-            with optional(topic):
-                await self._routed.require_all(topic=topic)
-        elif queue.group in (await self._routed.cluster()).missing:
-            raise group_is_down(queue.group)
-        page = await read_page(
-            self._instance,
-            self._routed,
-            topic,
-            lambda message: contains in message.body,
-            queue=queue,
-            limit=limit,
-            since=since,
-            cursor=cursor,
-            newer_than=newer_than,
-        )
-        if queue is None:
-            for held in await unreadable_queues(self._routed, topic):
-                is_recent = since is None or held.last_ms >= to_ms(since)
-                if is_recent and held.end > (newer_than or {}).get(held.queue, 0):
-                    report_unreadable(held.queue)
-        return page
+
+        async def read(cursor: str) -> MessagePage:
+            if queue is None:
+                with optional(topic):
+                    await self._routed.require_all(topic=topic)
+            elif queue.group in (await self._routed.cluster()).missing:
+                raise group_is_down(queue.group)
+            page = await read_page(
+                self._instance,
+                topic,
+                lambda message: contains in message.body,
+                queue=queue,
+                limit=limit,
+                since=since,
+                cursor=cursor,
+                newer_than=newer_than,
+            )
+            if queue is None:
+                await require_continued(self._routed, topic, cursor, page)
+                for held in await unreadable_queues(self._routed, topic):
+                    is_recent = since is None or held.last_ms >= to_ms(since)
+                    if is_recent and held.end > (newer_than or {}).get(held.queue, 0):
+                        report_unreadable(held.queue)
+            return page
+
+        return await carry_gaps(read, topic, cursor)
 
     async def message_at(self, queue: Queue, offset: int) -> Received:
         """Return the message at an offset. Raises `NoRoute` if there is none."""
@@ -551,7 +558,6 @@ class _Scan:
 
 async def read_page(
     instance: Instance,
-    session: Session,
     topic: str,
     matches: Callable[[Received], bool],
     *,
@@ -561,19 +567,10 @@ async def read_page(
     since: datetime | None = None,
     newer_than: Mapping[Queue, int] | None = None,
 ) -> MessagePage:
-    """Merge a topic's queues by store time.
-
-    The cursor has the position in each queue with more messages, and the replica groups that the first page lacks.
-    """
+    """Merge a topic's queues by store time. The cursor lists the position in each queue that has more messages."""
     if not 0 < limit <= PAGE_MAX:
         raise BadRequest(f"limit must be between 1 and {PAGE_MAX}, got {limit}")
-    positions, omitted = _read_cursor(topic, cursor)
-    forward = since is not None
-    for group in omitted:
-        with optional(group):
-            raise NoRoute(f"the first page lacks replica group {group}", advice="start from the first page")
-    if queue is None and not cursor and skips_failures():
-        omitted = set((await session.cluster(topic=topic)).missing)
+    positions, forward = _read_cursor(topic, cursor), since is not None
     deadline = anyio.current_time() + SCAN_S
     ends: dict[Queue, int] = {}
     async with open_pull_consumer(instance, PullOptions()) as reader:
@@ -607,16 +604,14 @@ async def read_page(
                 found.append(message)
             if anyio.current_time() < deadline:
                 await scans[number].fill(reader, deadline)
-    if not cursor:
-        omitted |= {each.group for each in queues if each not in ends}
-    elif queue is None and (skipped := [each for each in positions if each not in ends]):
-        await _require_gone(session, topic, skipped)
     left = {it.queue: it.position for it in scans if it.buffer or it.stalled}
-    return MessagePage(found, _write_cursor(left, sorted(omitted)), scanned, ends, tuple(sorted(omitted)))
+    return MessagePage(found, _write_cursor(left), scanned, ends)
 
 
-async def _require_gone(session: Session, topic: str, skipped: Sequence[Queue]) -> None:
-    """Raise `NoRoute` if a queue that a page has skipped still exists. The next cursor would omit it."""
+async def require_continued(session: Session, topic: str, cursor: str, page: MessagePage) -> None:
+    """Raise `NoRoute` if a page lacks a queue of its cursor that still exists. The next cursor would omit that."""
+    if not (skipped := [each for each in _read_cursor(topic, cursor) if each not in page.ends]):
+        return
     route, cluster = await session.route(topic), await session.cluster()
     counts = {each.brokerName: each.readQueueNums for each in route.queueDatas} if route else {}
     leaderless = {name for name, each in cluster.brokerAddrTable.items() if not leader_of(each)}
@@ -625,23 +620,38 @@ async def _require_gone(session: Session, topic: str, skipped: Sequence[Queue]) 
             raise NoRoute(f"cannot continue in queue {queue}", advice="try again, or start from the first page")
 
 
-def _write_cursor(positions: Mapping[Queue, int], omitted: Sequence[str]) -> str:
-    if not positions:
-        return ""
-    parts = [f"{queue.group}:{queue.id}@{offset}" for queue, offset in positions.items()]
-    return ",".join([*parts, *(group + _OMITTED for group in omitted)])
+async def carry_gaps(read: Callable[[str], Awaitable[MessagePage]], topic: str, cursor: str) -> MessagePage:
+    """Read the page at a cursor. If the first page has a gap, its cursors are marked, and later pages report it too."""
+    skipped = skipped_failures()
+    is_marked = cursor.endswith(_PARTIAL)
+    if is_marked:
+        _report_first_page(topic)
+    page = await read(cursor.removesuffix(_PARTIAL))
+    if is_marked or (not cursor and skipped_failures() > skipped):
+        return replace(page, cursor=_marked(page.cursor), is_partial=True)
+    return page
 
 
-def _read_cursor(topic: str, cursor: str) -> tuple[dict[Queue, int], set[str]]:
-    positions, omitted = {}, set()
+def _report_first_page(topic: str) -> None:
+    with optional(topic):
+        raise NoRoute("some queues could not be read for the first page", advice="start from the first page")
+
+
+def _marked(cursor: str) -> str:
+    return cursor and cursor + _PARTIAL
+
+
+def _write_cursor(positions: Mapping[Queue, int]) -> str:
+    return ",".join(f"{queue.group}:{queue.id}@{offset}" for queue, offset in positions.items())
+
+
+def _read_cursor(topic: str, cursor: str) -> dict[Queue, int]:
+    positions = {}
     for part in cursor.split(",") if cursor else ():
-        if found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part):
-            positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
-        elif part.endswith(_OMITTED):
-            omitted.add(part.removesuffix(_OMITTED))
-        else:
+        if not (found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part)):
             raise BadRequest(f"invalid page cursor {cursor[:80]!r}")
-    return positions, omitted
+        positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
+    return positions
 
 
 def _messages(body: bytes, group: str) -> list[Received]:

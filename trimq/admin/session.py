@@ -62,6 +62,7 @@ __all__ = [
     "read_config",
     "replicas",
     "require_all",
+    "skipped_failures",
     "skips_failures",
     "strict",
 ]
@@ -122,6 +123,8 @@ class _Gaps:
     """The reason for each gap, by replica group or subject."""
     unreachable: dict[str, TrimqError]
     """Replica groups that are not retried, because each attempt would wait for the timeout."""
+    skipped: int = 0
+    """The number of failures that reads have skipped."""
 
 
 _gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
@@ -137,10 +140,16 @@ def has_gaps() -> bool:
     return (gaps := _gaps.get()) is not None and bool(gaps.reasons)
 
 
+def skipped_failures() -> int:
+    """Return how many failures the enclosing `Session.partial_results` has skipped so far."""
+    return 0 if (gaps := _gaps.get()) is None else gaps.skipped
+
+
 def note_gap(subject: str, error: TrimqError) -> None:
     """Record that part of a result is missing, unless the broker simply does not support the request."""
     unsupported = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
     if (gaps := _gaps.get()) is not None and not unsupported:
+        gaps.skipped += 1
         gaps.reasons.setdefault(subject, (isinstance(error, BrokerError) and error.remark) or str(error))
 
 

@@ -496,7 +496,8 @@ class Admin:
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only, or were when the first page
+        was read within `partial_results`. In that case, start again without a cursor.
         """
         return self._portal.call(
             partial(
