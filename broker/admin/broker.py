@@ -377,6 +377,7 @@ def group_status(parts: Parts) -> dict[str, object]:
     role = status.role.value if status.health in (StorageHealth.OK, StorageHealth.SUSPECT) else status.health.value
     own = ReplicaStatus(
         addr=parts.address(),
+        awaitsAccounts=parts.access.locked,
         commit=status.commit,
         dispatched=status.dispatched,
         failovers=len(recent_failovers(parts.state.rows, parts.clock.wall_ms())),

@@ -11,6 +11,7 @@ from tests.auth.helpers.cluster import FIRST
 from tests.auth.helpers.new_groups import DENIED, create_accounts, group, has_the_accounts, name_server, process
 from tests.broker.machines import NAMESRV, Cluster, open_cluster, until
 from tests.broker.support import World, open_user
+from trimq.wire.body.group import GroupStatus
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
@@ -92,7 +93,9 @@ async def test_a_group_on_another_machine_learns_from_the_name_server_that_it_ne
                 waiting = await remote.send("orders", b"x")
                 assert (waiting.code, "no accounts yet" in waiting.remark) == (ResponseCode.SERVICE_NOT_AVAILABLE, True)
                 assert (await remote.request(Code.AUTH_CREATE_USER, {}, FIRST)).code == DENIED
-                assert (await remote.request(Code.GROUP_STATUS, {"group": "b"})).code == 0, "add-replica needs it"
+                status = await remote.request(Code.GROUP_STATUS, {"group": "b"})
+                assert status.code == 0, "add-replica needs it"
+                assert [each.awaitsAccounts for each in GroupStatus.from_json(status.body).replicas.values()] == [True]
             await create_accounts(world, address)
             assert await has_the_accounts(world, address)
 

@@ -3,9 +3,12 @@
 import json
 
 import pytest
+from click.testing import CliRunner
 
 import trimq.blocking
 from tests.support.processes import local_cluster
+from trimq.cli import main
+from trimq.testing.status import wait_ready_blocking
 
 
 @pytest.mark.slow
@@ -17,3 +20,15 @@ def test_a_topic_can_be_created_as_soon_as_a_cluster_with_accounts_is_ready(tmp_
     with starting as cluster, trimq.blocking.connect(cluster.namesrv_address) as mq:
         mq.admin.create_topic("chats", lite=True)
         assert {mq.send("chats", "hi", lite_topic=f"chat-{n}").queue.group for n in range(20)} == set(cluster.groups)
+
+
+@pytest.mark.slow
+def test_a_cluster_is_not_ready_while_a_replica_group_waits_for_accounts(tmp_path, monkeypatch):
+    with local_cluster(tmp_path, groups=2, nodes=1) as cluster:
+        with trimq.blocking.connect(cluster.namesrv_address) as mq:
+            secret = mq.admin.create_account("root", admin=True, broker="broker-a")
+        monkeypatch.setenv("TRIMQ_USER", "root")
+        monkeypatch.setenv("TRIMQ_SECRET", secret)
+        wait_ready_blocking(cluster)
+        done = CliRunner().invoke(main, f"admin updateSubGroup -n {cluster.namesrv_address} -g billing")
+        assert done.exit_code == 0, done.output

@@ -201,10 +201,14 @@ async def observe_after_elections(client: RemotingClient, cluster: LocalCluster)
     return _undeleted(groups, registered)
 
 
+def _serves_clients(replica: Mapping[str, Any]) -> bool:
+    return replica["role"] not in _NOT_YET and not replica["awaitsAccounts"]
+
+
 async def wait_ready(
     client: RemotingClient, cluster: LocalCluster, *, all_replicas: bool = False, but_deleted: bool = False
 ) -> None:
-    """Wait until every replica group has a ready, registered leader and, with `all_replicas`, every replica responds.
+    """Wait until every replica group has a ready, registered leader and, with `all_replicas`, every replica serves.
 
     There is no timeout. Raises ClusterError, with the end of its log, if a process exits meanwhile.
     `but_deleted` is only for nodes that were already running: a node that starts opens all its replica groups again.
@@ -218,7 +222,7 @@ async def wait_ready(
             groups = _undeleted(groups, await _registered(client, cluster))
         if all(
             g.leader is not None
-            and (not all_replicas or all(r["role"] not in _NOT_YET for r in g.replicas.values()))
+            and (not all_replicas or all(map(_serves_clients, g.replicas.values())))
             and (not all_replicas or cluster.strategy == "raft" or len(g.in_sync) == len(cluster.nodes))
             for g in groups.values()
         ) and await _are_routed(client, cluster, groups):

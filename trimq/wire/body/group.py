@@ -110,6 +110,8 @@ class RoleChangeRow(Body, frozen=True, kw_only=True):
 class ReplicaStatus(Body, frozen=True, kw_only=True):
     addr: str = ""
     """The `ip:port` for clients."""
+    awaitsAccounts: bool = False
+    """Whether it refuses clients until its replica group has the cluster's accounts. Self-reported only."""
     commit: I64 = 0
     """A log index, as are `last` (written) and `dispatched`."""
     connected: bool = True
