@@ -168,7 +168,9 @@ async def reject_all(mq):
 @pytest.mark.parametrize(
     ("method", "subject", "topic"), [("browse", "T", "T"), ("browse_dead_letters", "billing", "%DLQ%billing")]
 )
-async def test_later_pages_report_the_gap_of_the_first(monkeypatch, autojump_clock, method, subject, topic, fault):
+async def test_later_pages_report_the_gap_of_the_first(
+    monkeypatch, autojump_clock, caplog, method, subject, topic, fault
+):
     async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
         browse = partial(getattr(mq.admin, method), subject, limit=1)
         await reject_all(mq)
@@ -189,9 +191,11 @@ async def test_later_pages_report_the_gap_of_the_first(monkeypatch, autojump_clo
         async with mq.admin.session.partial_results() as gaps:
             assert (await browse(cursor=first.cursor)).cursor == ""
         assert list(gaps) == [topic]
-        with pytest.raises(NoRoute, match="could not be read for the first page"):
-            await browse(cursor=first.cursor)
+        warning = "this page lacks the queues that the first page could not read"
         await browse(cursor=(await browse()).cursor)
+        assert warning not in caplog.text
+        assert (await browse(cursor=first.cursor)).scanned == 1
+        assert warning in caplog.text
 
 
 @pytest.mark.trio

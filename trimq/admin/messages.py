@@ -23,7 +23,17 @@ from trimq.admin.base import AdminBase
 from trimq.admin.consumers import connected, progress_at
 from trimq.admin.job_states import JobQuery
 from trimq.admin.redriven import redrive_progress
-from trimq.admin.session import Session, in_parallel, leader_of, leaders, optional, read_available, skipped_failures
+from trimq.admin.session import (
+    Session,
+    in_parallel,
+    leader_of,
+    leaders,
+    note_gap,
+    optional,
+    read_available,
+    skipped_failures,
+    skips_failures,
+)
 from trimq.admin.topic_requests import readers_of
 from trimq.admin.topics import report_unreadable, unreadable_queues
 from trimq.client.connection import Instance, refusal
@@ -34,6 +44,7 @@ from trimq.client.options import PullOptions
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, open_pull_consumer
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError, group_is_down
+from trimq.logs import library_log
 from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP, dlq_topic
 from trimq.message.properties import DLQ_REASON
@@ -64,6 +75,8 @@ __all__ = [
     "require_continued",
     "transactions_at",
 ]
+
+log = library_log(__name__)
 
 FOREVER_MS = (1 << 63) - 1
 LIMIT_MAX = 64
@@ -198,8 +211,8 @@ class MessageAdmin(AdminBase):
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only, or were when the first page
-        was read within `partial_results`. In that case, start again without a cursor.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. If the first page has
+        skipped those within `partial_results`, later pages lack them too, and are marked `is_partial`.
         """
 
         async def read(cursor: str) -> MessagePage:
@@ -625,16 +638,14 @@ async def carry_gaps(read: Callable[[str], Awaitable[MessagePage]], topic: str, 
     skipped = skipped_failures()
     is_marked = cursor.endswith(_PARTIAL)
     if is_marked:
-        _report_first_page(topic)
+        gap = NoRoute("some queues could not be read for the first page", advice="start from the first page")
+        note_gap(topic, gap)
+        if not skips_failures():
+            log.warning("this page lacks the queues that the first page could not read", extra={"topic": topic})
     page = await read(cursor.removesuffix(_PARTIAL))
     if is_marked or (not cursor and skipped_failures() > skipped):
         return replace(page, cursor=_marked(page.cursor), is_partial=True)
     return page
-
-
-def _report_first_page(topic: str) -> None:
-    with optional(topic):
-        raise NoRoute("some queues could not be read for the first page", advice="start from the first page")
 
 
 def _marked(cursor: str) -> str:

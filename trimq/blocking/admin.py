@@ -496,8 +496,8 @@ class Admin:
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only, or were when the first page
-        was read within `partial_results`. In that case, start again without a cursor.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. If the first page has
+        skipped those within `partial_results`, later pages lack them too, and are marked `is_partial`.
         """
         return self._portal.call(
             partial(
