@@ -57,15 +57,20 @@ case $tier in
     if $whole && [ $tier = ci ]; then left_out="costly or $left_out"; fi
     tests "${parallel[@]}" -m "not ($left_out)" "$@" ;;
   all)
-    # Drills measure a cluster under steady load, so the long tests run one at a time.
     if $whole; then
-      step mypy --platform darwin --cache-dir .mypy_cache/darwin
-      step mypy --platform win32 --cache-dir .mypy_cache/win32 \
+      failed=
+      stage() { "${@:2}" || failed="$failed, $1"; }   # a run this long reports all its failures
+      simulated=(tests/raft tests/sim tests/spec tests/twins)
+      stage "types on macOS" step mypy --platform darwin --cache-dir .mypy_cache/darwin
+      stage "types on Windows" step mypy --platform win32 --cache-dir .mypy_cache/win32 \
         -p trimq.client -p trimq.blocking -m trimq.app -p trimq.tasks -p trimq.outbox -m trimq.cli.run
-      tests "${parallel[@]}" --hypothesis-profile fresh -m "not (long or interop)" "$@"
-      tests -m "long and not interop" "$@"
-      step tests/lowest.sh
-      step tests/newest.sh
+      stage "short tests" tests "${parallel[@]}" --hypothesis-profile fresh -m "not (long or interop)" "$@"
+      stage "long simulations" tests -n auto --dist worksteal -m "long and not interop" "${simulated[@]}" "$@"
+      # Drills measure a cluster under steady load, so these run one at a time.
+      stage "other long tests" tests -m "long and not interop" "${simulated[@]/#/--ignore=}" "$@"
+      stage "lowest dependencies" step tests/lowest.sh
+      stage "newest Python" step tests/newest.sh
+      [ -z "$failed" ] || { echo "failed: ${failed#, }" >&2; exit 1; }
     else
       tests --hypothesis-profile fresh -m "not interop" "$@"
     fi ;;
