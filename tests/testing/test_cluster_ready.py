@@ -8,7 +8,7 @@ from click.testing import CliRunner
 import trimq.blocking
 from tests.support.processes import local_cluster
 from trimq.cli import main
-from trimq.testing.status import wait_ready_blocking
+from trimq.testing.status import ObservedGroup, wait_ready_blocking
 
 
 @pytest.mark.slow
@@ -32,3 +32,10 @@ def test_a_cluster_is_not_ready_while_a_replica_group_waits_for_accounts(tmp_pat
         wait_ready_blocking(cluster)
         done = CliRunner().invoke(main, f"admin updateSubGroup -n {cluster.namesrv_address} -g billing")
         assert done.exit_code == 0, done.output
+
+
+@pytest.mark.parametrize(("waiting", "state"), [((), "healthy"), (("n1",), "unhealthy"), (("n0", "n1"), "unhealthy")])
+def test_a_replica_group_is_not_healthy_while_a_replica_waits_for_accounts(waiting, state):
+    roles = {"n0": "leader", "n1": "follower"}
+    rows = {n: {"role": role, "term": 1, "ready": True, "awaitsAccounts": n in waiting} for n, role in roles.items()}
+    assert ObservedGroup("broker-a", rows).state == state

@@ -253,8 +253,8 @@ async def _send_and_consume(cluster: LocalCluster) -> None:
 def status(cluster: LocalCluster, as_json: bool) -> None:
     """Show the leaders and each replica's progress.
 
-    Exits with status 1 if a replica group has no leader, the name server is down, or a running replica does not report
-    its state.
+    Exits with status 1 if a replica group has no leader or still waits for its accounts, the name server is down, or a
+    running replica does not report its state.
     """
     groups = query(cluster)
     if as_json:
@@ -270,6 +270,8 @@ def status(cluster: LocalCluster, as_json: bool) -> None:
             problems.append(f"the state of {group.name} is unknown: {refusal or 'a running replica is not responding'}")
         elif group.leader is None:
             problems.append(f"{group.name} has no leader")
+        elif group.leader in group.awaiting_accounts:
+            problems.append(f"{group.name} has no accounts yet, so it refuses clients")
     if problems:
         raise ClusterError("; ".join(problems))
 

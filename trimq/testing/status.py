@@ -71,12 +71,18 @@ class ObservedGroup:
         return max(ends) - min(ends)
 
     @property
+    def awaiting_accounts(self) -> list[str]:
+        """The nodes that refuse clients until the replica group has its cluster's accounts."""
+        return [node for node, replica in self.replicas.items() if replica.get("awaitsAccounts")]
+
+    @property
     def state(self) -> str:
         """`healthy`, `unhealthy`, or `unknown` if a running replica did not report its status."""
         roles = {replica["role"] for replica in self.replicas.values()}
         if "unknown" in roles or any(replica.get("silent") for replica in self.replicas.values()):
             return "unknown"
-        return "healthy" if self.leader is not None and roles.isdisjoint(_NOT_WELL) else "unhealthy"
+        is_well = self.leader is not None and roles.isdisjoint(_NOT_WELL) and not self.awaiting_accounts
+        return "healthy" if is_well else "unhealthy"
 
     def as_json(self) -> dict[str, Any]:
         return {"leader": self.leader, "term": self.term, "replicas": self.replicas, "state": self.state}
@@ -201,8 +207,8 @@ async def observe_after_elections(client: RemotingClient, cluster: LocalCluster)
     return _undeleted(groups, registered)
 
 
-def _serves_clients(replica: Mapping[str, Any]) -> bool:
-    return replica["role"] not in _NOT_YET and not replica["awaitsAccounts"]
+def _all_serve(group: ObservedGroup) -> bool:
+    return all(replica["role"] not in _NOT_YET for replica in group.replicas.values()) and not group.awaiting_accounts
 
 
 async def wait_ready(
@@ -222,7 +228,7 @@ async def wait_ready(
             groups = _undeleted(groups, await _registered(client, cluster))
         if all(
             g.leader is not None
-            and (not all_replicas or all(map(_serves_clients, g.replicas.values())))
+            and (not all_replicas or _all_serve(g))
             and (not all_replicas or cluster.strategy == "raft" or len(g.in_sync) == len(cluster.nodes))
             for g in groups.values()
         ) and await _are_routed(client, cluster, groups):
