@@ -18,7 +18,7 @@ from tests.client.conftest import broker
 from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import Setup
 from trimq.admin.accounts import rights_of
-from trimq.admin.session import ChangeFailed
+from trimq.admin.session import ChangeFailed, in_parallel
 from trimq.admin.topics import Retention
 from trimq.errors import BadRequest, Denied, Disconnected, NoRoute
 
@@ -191,11 +191,35 @@ async def test_later_pages_report_the_gap_of_the_first(
         async with mq.admin.session.partial_results() as gaps:
             assert (await browse(cursor=first.cursor)).cursor == ""
         assert list(gaps) == [topic]
-        warning = "this page lacks the queues that the first page could not read"
+        warning = "this page may lack the queues that an earlier page could not read"
         await browse(cursor=(await browse()).cursor)
         assert warning not in caplog.text
         assert (await browse(cursor=first.cursor)).scanned == 1
         assert warning in caplog.text
+
+
+@pytest.mark.trio
+async def test_a_page_is_partial_by_its_own_gaps(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        await mq.admin.create_topic("only-b", queues=1, groups=["broker-b"])
+        for topic in ["only-b", "T"] * 3:
+            await mq.send(topic, "x")
+        page = await mq.admin.browse("T", limit=1)
+        while "broker-a" in page.cursor:
+            page = await mq.admin.browse("T", limit=1, cursor=page.cursor)
+        assert page.cursor
+        await site.lose_group()
+        await trio.sleep(60)
+
+        reads = [("only-b", ""), ("T", ""), ("T", page.cursor)]
+        async with mq.admin.session.partial_results():
+            pages = await in_parallel(reads, lambda read: mq.admin.browse(read[0], limit=1, cursor=read[1]))
+        assert [each.is_partial for each in pages] == [False, True, True]
+
+        for node in site.a.nodes:
+            await node.start()
+        await trio.sleep(15)
+        assert (await mq.admin.browse("T", cursor=pages[2].newest_cursor)).is_partial
 
 
 @pytest.mark.trio

@@ -312,7 +312,8 @@ class DeadLetterAdmin(AdminBase):
     ) -> DeadLetterPage:
         """Return a page of a consumer group's dead letters, newest first.
 
-        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven.
+        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven. Later
+        pages report an earlier page's gap within `partial_results`, and otherwise log a warning.
         """
         topic = dlq_topic(check_group(group))
         queues = await queue_ranges(self._routed, topic, await self._routed.leaders(topic=topic))

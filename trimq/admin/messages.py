@@ -30,8 +30,8 @@ from trimq.admin.session import (
     leaders,
     note_gap,
     optional,
+    own_gaps,
     read_available,
-    skipped_failures,
     skips_failures,
 )
 from trimq.admin.topic_requests import readers_of
@@ -137,7 +137,7 @@ class MessagePage:
     ends: Mapping[Queue, int]
     """The end offsets of the queues at the time of the call, for use as `newer_than`."""
     is_partial: bool = False
-    """Whether the first page had a gap within `partial_results`. Later pages lack the same queues."""
+    """Whether this page or an earlier one had a gap within `partial_results`, so that queues may be missing."""
 
     @property
     def newest_cursor(self) -> str:
@@ -211,8 +211,8 @@ class MessageAdmin(AdminBase):
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. If the first page has
-        skipped those within `partial_results`, later pages lack them too, and are marked `is_partial`.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. A page that skips
+        those within `partial_results` is marked `is_partial`, and so are later pages, which may lack them too.
         """
 
         async def read(cursor: str) -> MessagePage:
@@ -634,18 +634,15 @@ async def require_continued(session: Session, topic: str, cursor: str, page: Mes
 
 
 async def carry_gaps(read: Callable[[str], Awaitable[MessagePage]], topic: str, cursor: str) -> MessagePage:
-    """Read the page at a cursor. If the first page has a gap, its cursors are marked, and later pages report it too."""
-    skipped = skipped_failures()
-    is_marked = cursor.endswith(_PARTIAL)
-    if is_marked:
-        gap = NoRoute("some queues could not be read for the first page", advice="start from the first page")
+    """Read the page at a cursor. If it has a gap, its cursors are marked, and later pages report the gap too."""
+    if is_marked := cursor.endswith(_PARTIAL):
+        gap = NoRoute("some queues could not be read for an earlier page", advice="start from the first page")
         note_gap(topic, gap)
         if not skips_failures():
-            log.warning("this page lacks the queues that the first page could not read", extra={"topic": topic})
-    page = await read(cursor.removesuffix(_PARTIAL))
-    if is_marked or (not cursor and skipped_failures() > skipped):
-        return replace(page, cursor=_marked(page.cursor), is_partial=True)
-    return page
+            log.warning("this page may lack the queues that an earlier page could not read", extra={"topic": topic})
+    with own_gaps() as gaps:
+        page = await read(cursor.removesuffix(_PARTIAL))
+    return replace(page, cursor=_marked(page.cursor), is_partial=True) if is_marked or gaps else page
 
 
 def _marked(cursor: str) -> str:

@@ -58,11 +58,11 @@ __all__ = [
     "note_gap",
     "open_session",
     "optional",
+    "own_gaps",
     "read_available",
     "read_config",
     "replicas",
     "require_all",
-    "skipped_failures",
     "skips_failures",
     "strict",
 ]
@@ -123,8 +123,6 @@ class _Gaps:
     """The reason for each gap, by replica group or subject."""
     unreachable: dict[str, TrimqError]
     """Replica groups that are not retried, because each attempt would wait for the timeout."""
-    skipped: int = 0
-    """The number of failures that reads have skipped."""
 
 
 _gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
@@ -140,16 +138,26 @@ def has_gaps() -> bool:
     return (gaps := _gaps.get()) is not None and bool(gaps.reasons)
 
 
-def skipped_failures() -> int:
-    """Return how many failures the enclosing `Session.partial_results` has skipped so far."""
-    return 0 if (gaps := _gaps.get()) is None else gaps.skipped
+@contextmanager
+def own_gaps() -> Iterator[Mapping[str, str]]:
+    """Yield the gaps of only this block's reads. The enclosing `Session.partial_results` gets them too."""
+    if (enclosing := _gaps.get()) is None:
+        yield {}
+        return
+    own = _Gaps({}, enclosing.unreachable)
+    token = _gaps.set(own)
+    try:
+        yield own.reasons
+    finally:
+        _gaps.reset(token)
+        for subject, reason in own.reasons.items():
+            enclosing.reasons.setdefault(subject, reason)
 
 
 def note_gap(subject: str, error: TrimqError) -> None:
     """Record that part of a result is missing, unless the broker simply does not support the request."""
     unsupported = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
     if (gaps := _gaps.get()) is not None and not unsupported:
-        gaps.skipped += 1
         gaps.reasons.setdefault(subject, (isinstance(error, BrokerError) and error.remark) or str(error))
 
 

@@ -496,8 +496,8 @@ class Admin:
         Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
         substring of the body. To get the next page, repeat the call with the page's `cursor`.
 
-        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. If the first page has
-        skipped those within `partial_results`, later pages lack them too, and are marked `is_partial`.
+        Raises `NoRoute` if some of the messages are in a queue that is down or write-only. A page that skips
+        those within `partial_results` is marked `is_partial`, and so are later pages, which may lack them too.
         """
         return self._portal.call(
             partial(
@@ -703,7 +703,8 @@ class Admin:
     ) -> DeadLetterPage:
         """Return a page of a consumer group's dead letters, newest first.
 
-        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven.
+        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven. Later
+        pages report an earlier page's gap within `partial_results`, and otherwise log a warning.
         """
         return self._portal.call(
             partial(
