@@ -59,6 +59,7 @@ case $tier in
   all)
     if $whole; then
       failed=
+      trap 'exit 130' INT
       stage() { "${@:2}" || failed="$failed, $1"; }   # a run this long reports all its failures
       simulated=(tests/raft tests/sim tests/spec tests/twins)
       stage "types on macOS" step mypy --platform darwin --cache-dir .mypy_cache/darwin
