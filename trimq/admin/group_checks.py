@@ -164,6 +164,12 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             f"repeat the trimq machine command that was adding it, or run trimq broker promote-learner "
             f"{group.name} {node}",
         )
+    elif replica.awaitsAccounts and replica is leader:
+        yield Finding(
+            f"{group.name} has no accounts yet",
+            "it refuses clients until it has those of the other replica groups",
+            "if this persists, start all its replicas, and run trimq broker sync as an admin on one of their machines",
+        )
     if leader is None or not replica.pid:
         return
     if differing := differences(replica, leader):

@@ -393,6 +393,8 @@ def _print_status(cluster: LocalCluster, groups: dict[str, ObservedGroup]) -> No
             role = "unknown" if replica.get("silent") else replica["role"]
             if role == "leader" and not replica["ready"]:
                 role = "leader, not ready"
+            if node in group.awaiting_accounts:
+                role += ", no accounts yet"
             pid = "-" if role == "down" else replica["pid"]
             rows.append([group.name, node, role, replica["addr"], pid, *(replica.get(key, "-") for key in figures)])
     echo(f"name server {cluster.namesrv_address}")

@@ -95,8 +95,8 @@ def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
     """Print the problems that replicas report, and fail if the state of any replica is unknown."""
     for report in () if as_json else reports:
         for node, replica in sorted((report.replicas or {}).items()):
-            if replica.detail:
-                echo(f"warning: {report.name} {node}: {replica.detail}", err=True)
+            if replica.problem:
+                echo(f"warning: {report.name} {node}: {replica.problem}", err=True)
     shared.require_observed(reports)
     if apache := [report.name for report in reports if report.is_apache]:
         fail(f"the state of {', '.join(apache)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")

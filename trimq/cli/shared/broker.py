@@ -88,7 +88,7 @@ def replica_rows(view: GroupReport) -> list[ReplicaRow]:
             each.addr,
             each.peer,
             each.uuid,
-            each.detail,
+            each.problem,
         )
         for node, each in sorted(view.replicas.items())
     ]

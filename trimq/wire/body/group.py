@@ -170,6 +170,11 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
         """Whether its store belongs to no group yet."""
         return self.role == "unformed"
 
+    @property
+    def problem(self) -> str:
+        """What to show an operator: `detail`, which is about replication, or else why it refuses clients."""
+        return self.detail or ("it refuses clients until it has the cluster's accounts" if self.awaitsAccounts else "")
+
 
 class DirectoryStatus(Body, frozen=True, kw_only=True):
     """One replica group's copy of the directory."""
