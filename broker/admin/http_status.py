@@ -188,7 +188,7 @@ def _of_replica(parts: Parts) -> list[Family]:
             "Committed messages that the replica group lost and this replica saved.",
             sum(count for _, count in status.diverged),
         ),
-        gauge("trimq_replica_unhealthy", "1 while `trimq broker show` reports a fault.", int(bool(status.detail))),
+        gauge("trimq_replica_unhealthy", "1 while the replica has a fault in its store.", int(bool(status.detail))),
         gauge("trimq_clock_timestamp_seconds", "The replica's wall clock.", parts.clock.wall_ms() / 1000),
         gauge("trimq_held_pulls", "Long-polling pulls that are waiting for a message.", len(parts.holds)),
         gauge(

@@ -23,6 +23,7 @@ import trio
 from broker.admin.http_status import make_pages
 from broker.stopped_stores import open_stopped
 from broker.store.message_store import SWEEP_EVERY_S
+from tests.auth.helpers.new_groups import group, process
 from tests.auth.helpers.quotas import RIGHTS
 from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES, KEYS
@@ -51,6 +52,8 @@ class Patient:
     site: Site
     patience_s: int
     """How long the fault lasts."""
+    background: trio.Nursery
+    """Is cancelled when the test ends."""
     finding: dict[str, str] = field(default_factory=dict)
     """The doctor's finding that names the cause."""
 
@@ -133,6 +136,23 @@ async def _(p):
     assert "could not be checked" in refused.output
     assert "no leader" not in refused.output
     await p.follow("machine replace n1")
+
+
+@fault("a new replica group lacks the accounts", "c has no accounts yet", set())
+async def _(p):
+    async def run(task_status):
+        operator_and_console = (f"{OPERATOR}/32", "10.0.7.1/32")
+        config = group("c", broker_ip="10.0.0.8", namesrv=(NAMESRV,), admin_allow=operator_and_console)
+        async with process(p.site.world, config):
+            task_status.started()
+            await trio.sleep_forever()
+
+    await p.background.start(run)
+    yield
+    [replica] = json.loads(await p.site.succeed("broker show c --json"))["replicas"]
+    assert "refuses clients" in replica["problem"]
+    assert replica["problem"] in (await p.site.run("broker list")).stderr
+    await p.follow("broker sync")
 
 
 @fault("a follower cannot reach the leader", "n2 of broker-a has no contact", {"TrimqNextFailureStopsWrites"})
@@ -862,7 +882,7 @@ async def diagnose(fault: Fault, monkeypatch, clock, folder: Path, *, alerts: bo
         await trio.sleep(1)
         assert await findings() == []
 
-        patient = Patient(site, patience_s)
+        patient = Patient(site, patience_s, nursery)
         steps = fault.steps(patient)
         await anext(steps)
         await wait(patience_s)

@@ -8,7 +8,13 @@ import pytest
 from tests.cli.diagnosis import FAULTS, diagnose
 from tests.support.seeds import further
 
-IN_CI = ("a node crashes", "a disk is replaced", "a majority is lost", "a disk hangs")
+IN_CI = (
+    "a node crashes",
+    "a disk is replaced",
+    "a majority is lost",
+    "a disk hangs",
+    "a new replica group lacks the accounts",
+)
 CASES = [fault if fault.name in IN_CI else further(fault) for fault in FAULTS]
 
 

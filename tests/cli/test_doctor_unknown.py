@@ -12,9 +12,8 @@ from trio.testing import MockClock
 
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
-from tests.auth.helpers.new_groups import group, process
 from tests.broker.helpers.registration import NAMESRV
-from tests.cli.site import NO_LOGIN, OPERATOR, Site, login, open_site
+from tests.cli.site import NO_LOGIN, Site, login, open_site
 
 pytestmark = pytest.mark.trio
 
@@ -80,23 +79,6 @@ async def test_a_group_that_is_down_is_reported(monkeypatch: pytest.MonkeyPatch,
         assert await findings(site) == {"broker-a is down": "unhealthy"}
         await site.succeed("admin group remove -g broker-a --force --yes")
         assert await findings(site) == {}
-
-
-async def test_a_group_without_accounts_is_reported(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
-    async with open_site(monkeypatch, autojump_clock, secured=True) as site:
-        await make_healthy(site)
-        new = group("c", broker_ip="10.0.0.8", namesrv=(NAMESRV,), admin_allow=(f"{OPERATOR}/32",))
-        async with process(site.world, new):
-            await trio.sleep(10)
-            assert (await findings(site))["c has no accounts yet"] == "unhealthy"
-            [replica] = json.loads(await site.succeed("broker show c --json"))["replicas"]
-            assert "refuses clients" in replica["problem"]
-            assert replica["problem"] in (await site.run("broker list")).stderr
-
-            await site.succeed("broker sync")
-            await trio.sleep(10)
-            assert await findings(site) == {}
-            assert (await site.run("broker list")).stderr == ""
 
 
 async def test_every_name_server_is_checked(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
