@@ -874,9 +874,9 @@ async def diagnose(fault: Fault, monkeypatch, clock, folder: Path, *, alerts: bo
         trio.open_nursery() as nursery,
     ):
         site = Site(world, cluster, clock, trio.CancelScope(), login("root"))
-        if alerts:
-            nursery.start_soon(scrape)
         await cluster.ready()
+        if alerts:  # only now, so that the group's first election is not counted with those of the fault
+            nursery.start_soon(scrape)
         await trio.sleep(5)
         await send("first message")
         await trio.sleep(1)
