@@ -3,7 +3,7 @@
 #
 #   tests/run.sh --fast     the linter, mypy, and the tests that need no broker                 (1 to 2 minutes)
 #   tests/run.sh            what CI runs: all checks, and the tests that fit into its time      (under 12 minutes)
-#   tests/run.sh --full     also the tests in tests/costly.txt                                  (about 20 minutes)
+#   tests/run.sh --full     also the tests in tests/costly.txt                                  (20 to 50 minutes)
 #   tests/run.sh --all      also the long tests, fresh seeds, other platforms and other versions (about an hour)
 #   tests/run.sh --interop  the third-party clients, each installed from its package registry
 #
