@@ -338,6 +338,7 @@ class Drain:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
         staying = {*self.others, *await not_drained(self.session, list(leaders))} - {self.group}
+        strict_topics = set(self.strict_topics)
         for config in self.plain:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
@@ -360,7 +361,7 @@ class Drain:
             if is_open:
                 perms[self.group] = config.perm & ~PERM_WRITE
                 steps.append(f"{name}: becomes read-only in {self.group}")
-                if name in self.strict_topics:
+                if name in strict_topics:
                     steps[-1] += ", and its keys move: that is refused until it is consumed, so first stop its senders"
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -21,10 +20,11 @@ from trimq.client.aliases import (
 )
 from trimq.client.pydantic_types import has_nested_models, is_pydantic_scalar, pydantic_decoder, scalar_adapter
 from trimq.errors import BadRequest
+from trimq.logs import library_log
 
 __all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain", "with_aliases"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
