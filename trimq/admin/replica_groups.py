@@ -382,7 +382,7 @@ class BrokerAdmin(AdminBase):
 
         It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
         each step before the wait, and `on_wait` what is left during it. The keys of a topic with strict order move only
-        when all its messages are finished, or with `force`.
+        when all its messages are finished, or with `force`. Stop its senders first: a later send is not checked.
         """
         work = await Drain.of(self.session, name, to)
         for topic in () if preview or force else work.strict_topics:

@@ -553,7 +553,8 @@ class TopicAdmin(AdminBase):
             await mq.admin.update_topic("orders", queues=16)
 
         Lowering `write_queues` first lets consumers drain the other queues before they are removed. A topic with
-        strict order gets other queues only when all its messages are finished, or with `force`.
+        strict order gets other queues only when all its messages are finished, or with `force`. Stop its senders first:
+        a later send is not checked.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
         unset = defaultdict(lambda: "off", {WINDOW: f"{WINDOW_DEFAULT_MS // 60_000}m"})

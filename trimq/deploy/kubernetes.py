@@ -65,6 +65,7 @@ class Pods:
         listed = "\n".join(f"      - {each}" for each in files)
         return f"""\
 # Apply this directory again after any change. The pods then restart one at a time.
+# Before Kubernetes 1.37, first add the component on-delete: see "Kubernetes" in the upgrade notes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 # The certificates name this namespace.
