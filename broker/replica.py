@@ -40,6 +40,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore, open_message_store
 from broker.vip import OwnRequests, VipPorts, warn_of_closed_port
 from broker.wiring import Wired, Wiring
+from raft.link import Address
 from trimq.grpc.calls import GrpcClients
 from trimq.prometheus import Family, gauge
 from trimq.remoting.address_page import fetch_addresses
@@ -182,7 +183,7 @@ async def open_replica(
         port: int = await listeners.start(_serve_clients, server, front, gated, config, vip_ports)
         opened = await _open_gateway(listeners, gated, server, config, port)
         address = _address(config, port)
-        ha_address = f"{config.ha_ip or _host(config)}:{await _ha_port(config, port, env.network)}"
+        ha_address = await _ha_address(config, port, node)
         trusted = client_tls(config)
         storing = replace(store_config(config, env.boot_id), tier=tier_config(config, env))
         state = GroupState(window_ms=config.duplicate_window_s * 1000)
@@ -284,21 +285,16 @@ def _name_server_fetcher(config: BrokerConfig, env: Env) -> Callable[[], Awaitab
     return partial(fetch_addresses, env.network, page) if page else None
 
 
-async def _ha_port(config: BrokerConfig, port: int, network: Network) -> int:
-    """Return the master-slave replication port: `haListenPort`, or else the client port + 1.
+async def _ha_address(config: BrokerConfig, port: int, node: RaftNode) -> str:
+    """Return the master-slave replication address. Its port is `haListenPort`, or else the client port + 1.
 
     If the system chose the client port (listenPort = 0), the next port may be in use, so it chooses this one too.
     """
+    host = config.ha_ip or _host(config)
     if config.ha_listen_port or config.listen_port or not config.master_slave:
-        return config.ha_listen_port or port + 1
-    async with trio.open_nursery() as nursery:
-        free: int = await nursery.start(network.serve, _refuse, config.bind_address, 0)
-        nursery.cancel_scope.cancel()
-    return free
-
-
-async def _refuse(stream: Stream) -> None:
-    await stream.aclose()
+        return f"{host}:{config.ha_listen_port or port + 1}"
+    transport = await node.transport(Address(host, 0), config.raft_bind_address or config.bind_address)
+    return f"{host}:{transport.address.port}"
 
 
 def _address(config: BrokerConfig, port: int) -> str:

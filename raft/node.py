@@ -63,7 +63,7 @@ class RaftNode:
         return int(trio.current_time() * 1000)
 
     async def transport(self, address: Address, listen_host: str | None = None) -> PeerTransport:
-        """Return the transport that listens on `address`, starting it on first use.
+        """Return the transport that listens on `address`, starting it on first use. Port 0 stands for a free one.
 
         Raises OSError if the address cannot be bound.
         """
@@ -77,7 +77,7 @@ class RaftNode:
                 self._network, rng, address, self.config.transport, listen_host=listen_host, key=self.config.key
             )
             await self._nursery.start(transport.run)
-            self._transports[address] = transport
+            self._transports[transport.address] = transport
             return transport
 
     def add(self, group: str, ticked: Ticked) -> Callable[[], None]:

@@ -213,6 +213,7 @@ class PeerTransport:
             self.now = trio.current_time()
             try:
                 port = await nursery.start(self._listen) if self.address != NOWHERE else 0
+                self.address = Address(self.address.host, self.address.port or port)
                 for link in self._links.values():
                     self._dial(link)
                 task_status.started(port)

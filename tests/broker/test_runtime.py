@@ -83,18 +83,13 @@ async def test_an_asynchronous_master_without_slaves_runs(autojump_clock: MockCl
 
 
 async def test_beside_a_free_client_port_the_ha_port_is_a_free_one_too() -> None:
-    """`listenPort` 0 must work even if the port after the chosen one is in use."""
+    """`listenPort` 0 must work even if every port that the system has not just chosen is in use."""
 
     class Crowded(TrioNetwork):
-        first = 0
-
         async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
-            if self.first and port == self.first + 1:
+            if port:
                 raise OSError(errno.EADDRINUSE, f"{port} is in use")
-            async with trio.open_nursery() as nursery:
-                bound = await nursery.start(super().serve, handler, host, port)
-                self.first = self.first or bound
-                task_status.started(bound)
+            await super().serve(handler, host, port, task_status=task_status)
 
     env = replace(World().env(), network=Crowded())
     config = local_config(
