@@ -209,14 +209,25 @@ async def test_a_handler_that_a_shutdown_cancels_runs_again_at_once_in_the_same_
     assert service.attempts(0) == [1] * (len(workers) + 1)
 
 
+async def fail_in_cleanup():
+    try:
+        await trio.sleep_forever()
+    finally:
+        raise ConnectionError("the rollback has failed")
+
+
+async def fail_in_a_child_s_cleanup():
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fail_in_cleanup)
+        nursery.start_soon(trio.sleep_forever)
+
+
+@pytest.mark.parametrize("handler", [fail_in_cleanup, fail_in_a_child_s_cleanup])
 @for_every_kind()
-async def test_so_does_one_whose_cleanup_then_fails(service):
+async def test_so_does_one_whose_cleanup_then_fails(service, handler):
     async def work(number, message):
         if len(service.runs) == 1:
-            try:
-                await trio.sleep_forever()
-            finally:
-                raise ConnectionError("the rollback has failed")
+            await handler()
 
     service.work = work
     await service.send([0])

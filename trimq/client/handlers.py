@@ -37,12 +37,17 @@ def check_concurrency(concurrency: int) -> None:
         raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
 
 
-def _is_failed_cleanup(error: Exception, cancelled: type[BaseException]) -> bool:
-    """Return whether an error was raised while a cancellation was being handled, and states no outcome."""
+def _is_failed_cleanup(error: BaseException, cancelled: type[BaseException]) -> bool:
+    """Return whether an error was raised while a cancellation was being handled, and states no outcome.
+
+    A handler's child tasks raise theirs in a group, under Trio together with their cancellations.
+    """
+    if isinstance(error, BaseExceptionGroup) and (errors := error.split(cancelled)[1]) is not None:
+        return all(_is_failed_cleanup(each, cancelled) for each in errors.exceptions)
     context = error.__context__
     while context is not None and not isinstance(context, cancelled):
         context = context.__context__
-    return context is not None and not isinstance(error, OUTCOMES)
+    return context is not None and isinstance(error, Exception) and not isinstance(error, OUTCOMES)
 
 
 async def run_handlers(
@@ -97,7 +102,7 @@ async def run_handlers(
                         if is_being_cancelled():
                             raise
                         raise RuntimeError("the handler raised CancelledError, but was not cancelled") from error
-                    except Exception as error:
+                    except (Exception, BaseExceptionGroup) as error:
                         if anyio.current_effective_deadline() == -inf and _is_failed_cleanup(error, cancelled):
                             facts, trace = {"id": message.id}, tracebacks.exc_info_of(error)
                             log.warning("a cancelled handler raised an error", extra=facts, exc_info=trace)

@@ -50,6 +50,8 @@ class _Attempt:
         """Return the result, or raise the error. The first of a group of like errors stands for all."""
         error, self.error = self.error, None
         try:
+            if isinstance(error, BaseExceptionGroup):  # Trio's has the cancellations of the other child tasks too
+                error = error.split(anyio.get_cancelled_exc_class())[1] or error
             while isinstance(error, BaseExceptionGroup) and _are_alike(error.exceptions):
                 error = error.exceptions[0]
             if error is not None and _would_stop_worker(error):
