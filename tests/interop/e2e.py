@@ -116,7 +116,10 @@ def go(suite: Suite) -> Results:
     events = [json.loads(line) for line in lines if line.startswith('{"Time"')]
     # A case that ends its program has no event after "run".
     last = {each["Test"]: each["Action"] for each in events if "Test" in each and each["Action"] != "output"}
-    return {name: "" if action == "pass" else "failed" for name, action in last.items() if action != "skip"}
+    results = {name: "" if action == "pass" else "failed" for name, action in last.items() if action != "skip"}
+    failed = {each["Package"] for each in events if each["Action"] == "fail"}
+    without_cases = failed - {each["Package"] for each in events if "Test" in each}
+    return results | dict.fromkeys(sorted(without_cases), "the package failed before any case")
 
 
 SUITES: dict[str, tuple[Callable[[Suite], Results], tuple[str, ...]]] = {
