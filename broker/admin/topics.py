@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.accounts import DELETE, TOPIC
-from broker.auth.rights import CREATE_OR_AUTO_CREATE, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
+from broker.auth.rights import (
+    CREATE_OR_AUTO_CREATE,
+    CREATE_TOPIC,
+    CREATE_TOPICS,
+    DELETE_TOPIC,
+    INSPECT,
+    LOGIN,
+    SEE_TOPIC,
+)
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog.lag import Backlog
 from broker.deferred.pending import pending_for
@@ -39,6 +47,7 @@ from broker.server.routes import Needs, route
 from broker.store.errors import StoreError
 from broker.topics.mapping_forms import client_offsets, mapping_detail, mapping_infos
 from broker.topics.owners import Owners, succeeded
+from broker.topics.pause import pause
 from broker.topics.read_only import grace_period
 from broker.topics.retention import TopicRetention
 from trimq.errors import BadName, ProtocolError
@@ -67,7 +76,7 @@ from trimq.wire.body.topic_config import (
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, PauseSendsHeader, TopicStatsHeader
 from trimq.wire.headers.route import GetRouteHeader
 from trimq.wire.reasons import Reason
 
@@ -391,6 +400,13 @@ class TopicAdmin(Component):
                 "queues once consumers have caught up, or force it with `trimq admin updateTopic --hide-unread`"
             )
         return ""
+
+    @route(RequestCode.PAUSE_SENDS, right=CREATE_TOPIC)
+    async def pause_sends(self, request: Request) -> bytes:
+        """Respond once every send that precedes the pause is stored."""
+        header = PauseSendsHeader.from_ext(request.ext)
+        await self._admission.apply([pause(self._admission, self._topic(request), header.pause_ms)])
+        return request.success()
 
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:

@@ -51,6 +51,7 @@ __all__ = [
     "LOST_TAIL",
     "MEMBER_SILENCE",
     "OTHER_GROUPS",
+    "PAUSED_UNTIL",
     "RECOVERED_TO",
     "REDRIVEN",
     "RESOLVED_FOR",
@@ -77,6 +78,8 @@ __all__ = [
 
 WRITABLE_UNTIL: Final = RowKind[int, int]("writable until", (Part.TOPIC,), NUMBER)
 """The log time until which a topic that has lost its write permission still accepts sends."""
+PAUSED_UNTIL: Final = RowKind[int, int]("paused until", (Part.TOPIC,), NUMBER)
+"""The log time until which a topic's senders must wait, because its queues change."""
 ITEMS_RELEASED: Final = RowKind[int, int]("items released", (Part.TOPIC,), NUMBER)
 """The sum of a logical topic's generations here, when a drain found that no owner referred to this replica group."""
 
@@ -256,6 +259,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     LOCK_SILENCE,
     MEMBER_FILTERS,
     MEMBER_SILENCE,
+    PAUSED_UNTIL,
     PLACEMENTS,
     KEYS_ADOPTED,
     ITEMS_RELEASED,

@@ -6,7 +6,7 @@ runs `STEPS`, which route it and may write to the log. A request with several me
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
 The compiled path (`broker.log.plain_sends`) accepts only sends for which every step is a no-op. It checks
-`Pipeline.idle` for the broker, and `Topic.plain_sends` and `Pipeline.over_quota` for the topic. The exception is the
+`Pipeline.idle` for the broker, and `Topic.plain_sends` and `Pipeline.refuses` for the topic. The exception is the
 last step, which it runs through `Pipeline.defer_all` for delayed and half messages.
 """
 
@@ -25,6 +25,7 @@ from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.store.message_store import MessageStore
+from broker.topics.pause import is_paused, paused
 from broker.topics.read_only import is_read_only, read_only
 from trimq.errors import BadName
 from trimq.message import imports, names, properties
@@ -74,6 +75,7 @@ ONCE: Final = RequestKind("a send with an idempotency key", defers=True)
 REPLY: Final = RequestKind("a reply")
 SCHEDULE: Final = RequestKind("a schedule")
 OCCURRENCE: Final = RequestKind("a schedule", approved=True)
+_CRON: Final = (SCHEDULE, OCCURRENCE)
 
 Elements = list[BatchElement] | None
 """The messages of a batch. The batch's `PutMessage` has their bytes as its body, and no properties.
@@ -131,6 +133,10 @@ class Pipeline:
         writable = self._config.permission & PERM_WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
 
+    def refuses(self, topic: Topic) -> bool:
+        """Return whether a passing state of a writable topic may keep sends from being stored."""
+        return topic.tid in self.over_quota or is_paused(self._admission, topic)
+
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
         """Run the deferral step for the compiled path's special sends, and return them as messages without bodies.
 
@@ -175,11 +181,13 @@ class Pipeline:
                 "space is freed",
                 Reason.DISK_FULL.ext,
             )
-        if topic is not None and is_read_only(self._admission, topic):
+        if topic is not None and entrance not in _CRON and is_paused(self._admission, topic):
+            message.refusal = paused(topic.name)
+        elif topic is not None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.
             in_transit = message.relayed and message.producer_group == names.TRANSIT_TOPIC
             message.refusal = None if in_transit else read_only(topic.name, config)
-        elif topic is not None and topic.tid in self.over_quota and entrance not in (SCHEDULE, OCCURRENCE):
+        elif topic is not None and topic.tid in self.over_quota and entrance not in _CRON:
             # A worker declares its schedules when it starts, and only workers can free the quota.
             account = self._admission.view.tables.accounts.by_name.get(self.over_quota[topic.tid])
             if account is not None and account.limit(Quota.KEPT_BYTES) is not None:

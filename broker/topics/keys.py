@@ -17,7 +17,7 @@ from typing import Final
 from zlib import crc32
 
 from broker.metadata.ops import Op
-from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC
+from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC, PAUSED_UNTIL
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.errors import keys_are_unplaced
@@ -102,6 +102,8 @@ class _Placement:
     """The topic's local id when the route was fetched, or 0 if this replica group did not have the topic."""
     local: Topic | None = None
     """The topic in this replica group. Any update, even to equal values, may accompany a change in other groups."""
+    paused_until: int | None = None
+    """The end of the topic's last pause of sends. It is set again after the change that the pause was for."""
     requested: float = -math.inf
     learned: float = -math.inf
     keys: KeyMap = field(default_factory=KeyMap)
@@ -124,8 +126,15 @@ class KeyRouter:
     def needs_route(self, name: str, now: float) -> bool:
         """Return whether `learn` must be called before `choose`."""
         placement = self._placements.get(name)
-        outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local is not self._local(name)
-        return (outdated or bool(placement and placement.keys.unknown)) and self._uses_route(name)
+        return (placement is None or self._is_outdated(name, placement, now)) and self._uses_route(name)
+
+    def _is_outdated(self, name: str, placement: _Placement, now: float) -> bool:
+        local = self._local(name)
+        has_changed = placement.local is not local or placement.paused_until != self._paused_until(local)
+        return has_changed or now - placement.learned >= EXPIRED_S or bool(placement.keys.unknown)
+
+    def _paused_until(self, topic: Topic | None) -> int | None:
+        return None if topic is None else self._tables.rows.get(PAUSED_UNTIL, topic.tid)
 
     def _local(self, name: str) -> Topic | None:
         return self._tables.topics.get(name.encode())
@@ -176,6 +185,7 @@ class KeyRouter:
         placement = self._placements[name] = self._placements.pop(name, _Placement())
         placement.requested = placement.learned = now
         placement.local = self._local(name)
+        placement.paused_until = self._paused_until(placement.local)
         if len(self._placements) > ROUTES_MAX:
             del self._placements[next(iter(self._placements))]
         return placement

@@ -1,6 +1,6 @@
 """Every sender gives a key the same queue, and an outage moves only the keys of the replica group that is down."""
 
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 import pytest
@@ -10,13 +10,16 @@ from broker.admin.topics import ATTRIBUTES
 from tests.directory.senders import SENDERS, prepare_dead_letters
 from tests.directory.site import GROUPS, OUTAGES, A, B, Outage, run, succeeded
 from trimq import Start
+from trimq.admin import base, strict_order
 from trimq.admin.new_topic import new_topic
+from trimq.admin.strict_order import moving_keys
 from trimq.admin.topics import as_edits
 from trimq.backup.restore import restore
 from trimq.backup.save import save
 from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.keys import KEYED_S, STRICT_FLAG, pick_by_key
+from trimq.wire.codes import RequestCode
 
 KEYS = [f"account-{number * 7919:05}" for number in range(12)]
 WAIT_INSTEAD = {"idempotent_send", "ordered_task"}
@@ -278,5 +281,93 @@ def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(ch
             assert len(await mq.admin.topic_queues("t")) > 2
         async with cluster.sim.client() as mq:  # so a key's new messages could overtake its unfinished ones
             assert [(await mq.send("t", "text", order_key=key)).queue for key in KEYS] != before
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "way"),
+    [
+        *(
+            (change, way)
+            for change in ("update_topic", "drain")
+            for way in sorted(SENDERS.keys() - {"redrive", "celery"})
+        ),
+        *((change, "send") for change in sorted(STRICT_CHANGES.keys() - {"update_topic", "drain"})),
+    ],
+)
+def test_no_send_reaches_a_key_s_former_queue_once_a_strict_topic_is_found_finished(change, way, tmp_path, monkeypatch):
+    """Keys are sent at the moment of that finding and for two seconds. Nothing consumes them."""
+    found_finished, sends_start = trio.Event(), {key: 0.2 * number for number, key in enumerate(KEYS)}
+
+    @asynccontextmanager
+    async def slowly(*args):
+        async with moving_keys(*args):
+            found_finished.set()
+            await trio.sleep(0.3)
+            yield
+
+    async def send_later(send, key):
+        await found_finished.wait()
+        await trio.sleep(sends_start[key])
+        await send(key, key)
+
+    async def send_all(send):
+        acknowledged.update(await succeeded({key: partial(send_later, send, key) for key in KEYS}))
+
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("t", queues=2, groups=[A, B] if change == "drain" else [A])
+            await trio.sleep(1)
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            async with SENDERS[way](cluster.sim, "t", tmp_path) as send, trio.open_nursery() as nursery:
+                await send(KEYS[0], "first")
+                await trio.sleep(2 * ROUTE_REFRESH_S + 5)  # routes are refreshed more often at first
+                await mq.admin.purge_topic("t")
+                monkeypatch.setattr(base, "moving_keys", slowly)
+                nursery.start_soon(send_all, send)
+                await STRICT_CHANGES[change](mq.admin)
+            key_queues = (await mq.admin.route("t")).key_queues
+            async with mq.pull() as reader:
+                stored = {(key, each.queue) async for each in reader.iterate("t") for key in KEYS if key in each.text}
+        assert stored == {(key, pick_by_key(key_queues, key)) for key in acknowledged}
+
+    acknowledged = set()
+    run(scenario)
+    assert acknowledged >= set(KEYS[-3:] if way == "grpc" else KEYS)  # unlike the test's, its real clients retry
+
+
+@pytest.mark.slow
+def test_a_change_of_a_strict_topic_is_refused_for_a_send_between_its_check_and_its_pause(monkeypatch):
+    async def scenario(cluster):
+        async def then_send(*args):
+            await require_finished(*args)
+            await mq.send("t", "text", order_key=KEYS[0])
+
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("t", queues=2, groups=[A])
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            monkeypatch.setattr(strict_order, "_require_finished", then_send)
+            with pytest.raises(BadRequest, match="stop its senders"):
+                await mq.admin.update_topic("t", queues=3)
+            with trio.fail_after(2):
+                await mq.send("t", "text", order_key=KEYS[0])
+
+    require_finished = strict_order._require_finished
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_the_pause_of_a_tool_that_dies_survives_a_restart_and_ends_by_itself():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("t", queues=2, groups=[A])
+            await mq.admin.session.request(A, RequestCode.PAUSE_SENDS, {"topic": "t", "pauseMs": "8000"})
+            began = trio.current_time()
+            await cluster.machines[A][0].kill()
+            await cluster.machines[A][0].start()
+            await mq.send("t", "text", order_key=KEYS[0])
+            assert 7 < trio.current_time() - began < 10
 
     run(scenario)

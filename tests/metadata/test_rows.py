@@ -59,6 +59,7 @@ STORED = [
     (kinds.SCHEDULES, (3, "tick"), SCHEDULE, ProgressPut("schedule", "3:tick", b"\x87\x03dticki0 9 * * *cUTCAx@\x00")),
     (kinds.SCHEDULES_DUE, (3, "a:b"), 60, ProgressPut("schedule due", "3:a:b", 60)),
     (SUBSCRIPTIONS, (5, "a*"), Subscription(4), ProgressPut("subscription", "5 a*", b"\x81\xa8since_ms\x04")),
+    (kinds.PAUSED_UNTIL, 3, 99, ProgressPut("paused until", 3, 99)),
     (kinds.WRITABLE_UNTIL, 3, 99, ProgressPut("writable until", 3, 99)),
 ]
 
@@ -137,6 +138,7 @@ OF_THE_TOPIC = [
     kinds.EXPIRING_TOPICS.put("jobs", True),
     kinds.SCHEDULES.put((3, "tick"), SCHEDULE),
     kinds.SCHEDULES_DUE.put((3, "tick"), 60),
+    kinds.PAUSED_UNTIL.put(3, 99),
     kinds.WRITABLE_UNTIL.put(3, 99),
 ]
 REDRIVEN = kinds.REDRIVEN.put((5, QUEUE), [1])

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TypeVar
 
 import anyio
 from msgspec.structs import replace
 
 from trimq.admin.session import POLL_S, Session, leaders, optional, skips_failures
-from trimq.admin.strict_order import check_keys_may_move
+from trimq.admin.strict_order import moving_keys
 from trimq.client.connection import Instance, refusal
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, group_is_down
@@ -153,5 +154,7 @@ class AdminBase:
         await self._routed.require_all(topic=topic)
         return [group.name for group in (await self._instance.routes.whole(topic)).groups]
 
-    async def _check_keys_may_move(self, topic: str, shares: Mapping[str, int]) -> None:
-        await check_keys_may_move(self._instance, self._routed, topic, shares)
+    def _moving_keys(
+        self, topic: str, shares: Mapping[str, int], *, force: bool = False
+    ) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if force else moving_keys(self._instance, self._routed, topic, shares)

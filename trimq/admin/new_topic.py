@@ -65,7 +65,8 @@ async def new_topic(
     if holders and info.compacted:
         raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
     if holders and broker:
-        await admin._check_keys_may_move(topic, {broker: queues})
+        async with admin._moving_keys(topic, {broker: queues}):
+            return await put_in([])
     active = [] if broker else await not_drained(admin.session, known)
     return await put_in(active if 0 < len(active) < len(known) else [])
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 
 import anyio
@@ -321,11 +321,17 @@ class Drain:
             each.topicName for each in movable if each.perm & PERM_WRITE and each.attributes.get(STRICT_ORDER) == "true"
         ]
 
-    async def close(self, *, preview: bool, handed_over: Callable[[list[str]], None] = lambda _: None) -> list[str]:
+    async def close(
+        self,
+        *,
+        preview: bool,
+        handed_over: Callable[[list[str]], None] = lambda _: None,
+        guard: Callable[[str, Mapping[str, int]], AbstractAsyncContextManager[None]] = lambda *_: nullcontext(),
+    ) -> list[str]:
         """Redirect new messages to the other replica groups, and return a description of each step.
 
         The other replica groups also receive the catalog. A preview cannot determine which entries they are missing, so
-        those steps are reported separately, to `handed_over`.
+        those steps are reported separately, to `handed_over`. `guard` encloses the change of each strict topic.
         """
         steps: list[str] = []
         for name in self.logical:
@@ -363,10 +369,11 @@ class Drain:
                 steps.append(f"{name}: becomes read-only in {self.group}")
                 if name in strict_topics:
                     steps[-1] += ", and its keys move: that is refused until it is consumed, so first stop its senders"
-            for group, perm in () if preview else perms.items():
-                header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
-                header["grace"] = "true"
-                await self.session.request(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+            async with guard(name, {self.group: 0}) if name in strict_topics else nullcontext():
+                for group, perm in () if preview else perms.items():
+                    header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
+                    header["grace"] = "true"
+                    await self.session.request(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
         if not preview:
             handed_over(await self.hand_over())
         return steps

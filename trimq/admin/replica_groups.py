@@ -24,6 +24,7 @@ from trimq.admin.session import (
     read_config,
     replicas,
 )
+from trimq.admin.strict_order import check_keys_may_move
 from trimq.client.routes import LEADER_ID
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.plural import plural
@@ -382,13 +383,15 @@ class BrokerAdmin(AdminBase):
 
         It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
         each step before the wait, and `on_wait` what is left during it. The keys of a topic with strict order move only
-        when all its messages are finished, or with `force`. Stop its senders first: a later send is not checked.
+        when all its messages are finished, or with `force`.
         """
         work = await Drain.of(self.session, name, to)
-        for topic in () if preview or force else work.strict_topics:
-            await self._check_keys_may_move(topic, {name: 0})
+        is_unchecked = preview or force
+        for topic in () if is_unchecked else work.strict_topics:  # so that a refusal comes before any change
+            await check_keys_may_move(self._instance, self._routed, topic, {name: 0})
         catalog: list[str] = []
-        steps = await work.close(preview=preview, handed_over=catalog.extend)
+        guard = partial(self._moving_keys, force=is_unchecked)
+        steps = await work.close(preview=preview, handed_over=catalog.extend, guard=guard)
         for step in steps + catalog:
             on_step(step)
         return Drained(steps, catalog, await (work.left() if preview else work.finish(wait_s, on_wait)))

@@ -269,7 +269,6 @@ class TopicAdmin(AdminBase):
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(groups or known))
-        await self._check_keys_may_move(name, dict.fromkeys(chosen, queues))
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,
@@ -284,6 +283,11 @@ class TopicAdmin(AdminBase):
             if not (holders or await self._routed.route(name)):
                 await self._routed.require_all(topic=name)  # it may be in a replica group that is down
             await self._check_one_kind(name, attributes, [group for group in holders if group not in chosen])
+        async with self._moving_keys(name, dict.fromkeys(chosen, queues)):
+            await self._create_in(chosen, holders, header)
+        return Topic(name, dict.fromkeys(chosen, queues))
+
+    async def _create_in(self, chosen: Sequence[str], holders: Container[str], header: CreateTopicHeader) -> None:
         ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
         # A replica group that has the topic refuses another kind before any other gets it.
         recorded: list[str] = []
@@ -297,7 +301,6 @@ class TopicAdmin(AdminBase):
                 recorded = response.ext.get("recorded", "").split(",")
                 if response.ext.get("isNew") == "1":  # it has no keys yet, so a group that is just joining may have it
                     ext = {**ext, "groups": ",".join(chosen)}
-        return Topic(name, dict.fromkeys(chosen, queues))
 
     async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
         """Raise `BadRequest` if the topic has another kind in these replica groups, which may keep no directory."""
@@ -524,17 +527,16 @@ class TopicAdmin(AdminBase):
         if drained := sorted(set(lacking).difference(await not_drained(self.session, lacking))):
             raise BadRequest(f"{', '.join(drained)} is drained", advice="choose another replica group")
         settings = info.brokers[model]
-        if not force:
-            await self._check_keys_may_move(name, dict.fromkeys(lacking, settings.write_queues))
-        return await self.put_topic(
-            name,
-            read_queues=settings.read_queues,
-            write_queues=settings.write_queues,
-            perm=settings.perm,
-            ordered=settings.ordered,
-            attributes=as_edits(settings.attributes),
-            groups=lacking,
-        )
+        async with self._moving_keys(name, dict.fromkeys(lacking, settings.write_queues), force=force):
+            return await self.put_topic(
+                name,
+                read_queues=settings.read_queues,
+                write_queues=settings.write_queues,
+                perm=settings.perm,
+                ordered=settings.ordered,
+                attributes=as_edits(settings.attributes),
+                groups=lacking,
+            )
 
     async def update_topic(
         self,
@@ -553,8 +555,7 @@ class TopicAdmin(AdminBase):
             await mq.admin.update_topic("orders", queues=16)
 
         Lowering `write_queues` first lets consumers drain the other queues before they are removed. A topic with
-        strict order gets other queues only when all its messages are finished, or with `force`. Stop its senders first:
-        a later send is not checked.
+        strict order gets other queues only when all its messages are finished, or with `force`.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
         unset = defaultdict(lambda: "off", {WINDOW: f"{WINDOW_DEFAULT_MS // 60_000}m"})
@@ -603,9 +604,9 @@ class TopicAdmin(AdminBase):
             # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
             unrouted |= targets.keys() - routed
-        if (writable := write_queues or queues) and not force:
-            await self._check_keys_may_move(name, dict.fromkeys(targets, writable))
-        return await self.session.apply(update, targets, prepare=read)
+        writable = write_queues or queues or 0
+        async with self._moving_keys(name, dict.fromkeys(targets, writable), force=force or not writable):
+            return await self.session.apply(update, targets, prepare=read)
 
     async def set_retention(
         self,

@@ -228,8 +228,7 @@ class Admin:
             mq.admin.update_topic("orders", queues=16)
 
         Lowering `write_queues` first lets consumers drain the other queues before they are removed. A topic with
-        strict order gets other queues only when all its messages are finished, or with `force`. Stop its senders first:
-        a later send is not checked.
+        strict order gets other queues only when all its messages are finished, or with `force`.
         """
         return self._portal.call(
             partial(
@@ -910,7 +909,7 @@ class Admin:
 
         It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
         each step before the wait, and `on_wait` what is left during it. The keys of a topic with strict order move only
-        when all its messages are finished, or with `force`. Stop its senders first: a later send is not checked.
+        when all its messages are finished, or with `force`.
         """
         return self._portal.call(
             partial(

@@ -50,9 +50,9 @@ async def place_atomic(
 
 
 async def refresh_routes(routes: Routes, queues: Sequence[Queue]) -> None:
-    """Pause, then refresh the routes of any logical queues among these, which may have moved."""
+    """Pause, then refresh the routes of these queues, which may have moved."""
     await anyio.sleep(MOVE_PAUSE_S)
-    for topic in sorted({queue.topic for queue in queues if queue.group == LOGICAL_GROUP}):
+    for topic in sorted({queue.topic for queue in queues}):
         await routes.refresh(topic)
 
 

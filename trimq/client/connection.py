@@ -310,7 +310,7 @@ class Instance:
                     unknown = response.code == ResponseCode.SYSTEM_ERROR and (
                         "leaderTerm" in response.ext or reason_of(response) == Reason.OUTCOME_UNKNOWN
                     )
-                    if response.code not in RETRIABLE_CODES and not unknown:
+                    if not (unknown or _may_succeed_unchanged(response)):
                         if repeated is not None and unconfirmed > 1:
                             repeated()
                         self.note_durability(group, response)
@@ -587,6 +587,11 @@ def unacknowledged(status: int, id: str) -> SendUnknown:
         id=id,
         advice="run trimq doctor; a retry with the same idempotency key stores no duplicate",
     )
+
+
+def _may_succeed_unchanged(response: Command) -> bool:
+    """After a pause of its topic, a send's queue must be chosen again."""
+    return response.code in RETRIABLE_CODES and reason_of(response) != Reason.PAUSED
 
 
 def refusal(response: Command, addr: str) -> TrimqError:

@@ -186,6 +186,7 @@ class InFlight:
             pid=pid,
             batching=self._options.auto_batch,
             moved_on=self.partitioners.moved_on,
+            follow_keys=self._follow_blocked_keys,
             reassign=self._reassign,
             refused_here=self._refused_here,
             no_such_queue=self._rerouter.refused,
@@ -223,6 +224,10 @@ class InFlight:
 
     def _follow_keys(self) -> None:
         self._key_moves.update((driver.accumulator for driver in self._drivers.values()), self._rerouter.slots())
+
+    def _follow_blocked_keys(self) -> None:
+        if self._key_moves.blocked:
+            self._follow_keys()
 
     def _put_or_hold(self, slot: Slot) -> None:
         if (hold := self._rerouter.held.get(slot.queue.topic)) is None:
@@ -374,8 +379,7 @@ class InFlight:
             for slot in self._held():
                 if slot.deadline <= now:
                     self.give_up(slot, "timed out waiting for a new route, or for an earlier message with its key")
-            if self._key_moves.blocked:
-                self._follow_keys()
+            self._follow_blocked_keys()
             while self._wait_queue and self._wait_queue[0][0].deadline <= now and self._wait_queue[0][0].stream is None:
                 self.give_up(
                     self._wait_queue[0][0],

@@ -189,6 +189,9 @@ class OnceSender:
                 await self._instance.routes.refresh(head.topic)
                 if all(self._partitioners.known.get(topic) is each for topic, each in used.items()):
                     raise _error_of(response, group, head)
+            elif reason_of(response) == Reason.PAUSED:
+                for topic in used:
+                    await self._instance.routes.refresh(topic)
             elif response.code == ResponseCode.TOPIC_NOT_EXIST and queue is None:
                 self._corrected.pop(head.topic, None)
                 if not await self._partitioners.leave([first, *queues]):

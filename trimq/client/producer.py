@@ -39,7 +39,7 @@ from trimq.client.telemetry import API, begin_send, sending
 from trimq.client.timing import bounded_deadline, deadline_for
 from trimq.client.tracing import TRACE_GROUP
 from trimq.client.transactions import Checks, Transaction
-from trimq.errors import BadRequest, BrokerError, NoRoute, NotStored, SendUnknown, TrimqError
+from trimq.errors import BadRequest, BrokerError, Busy, NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message import imports
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -371,10 +371,11 @@ class Producer:
                 await renew_stale_routes(self._instance, queues)
             elif isinstance(outcome, NoRoute):
                 await self._partitioners.leave(queues)
-            if not isinstance(outcome, BrokerError) or outcome.code != ResponseCode.NOT_LEADER_FOR_QUEUE:
+            has_moved = isinstance(outcome, BrokerError) and outcome.code == ResponseCode.NOT_LEADER_FOR_QUEUE
+            if not (has_moved or (isinstance(outcome, Busy) and outcome.reason == Reason.PAUSED)):
                 return [_receipt(slot) for slot in slots]
             if anyio.current_time() >= deadline:
-                raise NotStored(f"message {messages[0].id}: its logical queues keep moving")
+                raise NotStored(f"message {messages[0].id}: its queues keep moving")
             await refresh_routes(routes, queues)
             group, queues = await place_atomic(routes, self._partitioners, messages)
 

@@ -119,6 +119,7 @@ class Sender:
         pid: str | None,
         batching: bool,
         moved_on: Callable[[Queue], None],
+        follow_keys: Callable[[], None],
         reassign: Callable[[Sender, list[Slot]], None],
         refused_here: Callable[[list[Slot], TrimqError], None],
         no_such_queue: Callable[[list[Slot], TrimqError], None],
@@ -140,6 +141,7 @@ class Sender:
         self._producer_group = producer_group
         self._pid = pid
         self._moved_on = moved_on
+        self._follow_keys = follow_keys
         self._reassign = reassign
         self._refused_here = refused_here
         self._no_such_queue = no_such_queue
@@ -278,6 +280,7 @@ class Sender:
         """Try to connect to one replica. On failure there is still no link, and `run` calls this again."""
         if self.accumulator.sequenced and self.accumulator.unsettled:
             self._restart()  # since the last one, late refusals may have freed messages for other replica groups
+        self._follow_keys()
         if self._logical is not None and (not self.healthy or not self._view.addresses):
             await self._follow_route(self._logical)
         targets = [addr for addr in self._instance.targets(self.group) if addr not in self._avoid]
@@ -419,6 +422,8 @@ class Sender:
             self.last_error = None
             self._instance.note_durability(self.group, response)
             self._stored(link, request, response)
+        elif reason_of(response) == Reason.PAUSED:
+            self._topic_paused(link, request, response)
         elif code in _NOT_STORED:
             self._again(link, request, response, certain=True, at_once=news or code == ResponseCode.OUT_OF_SEQUENCE)
         elif code == ResponseCode.OUTCOME_UNKNOWN:
@@ -509,6 +514,14 @@ class Sender:
             if request is self.accumulator.unsettled[0]:
                 self._go_to(ext["home"], int(ext["generation"]))
             self._restart()
+
+    def _topic_paused(self, link: Link, request: SealedBatch, response: Command) -> None:
+        """Retry in the queues of the next route. Only its caller can choose those of an atomic send."""
+        if request.atomic:
+            self._reject(link, request, refusal(response, link.addr))
+        else:
+            self._instance.routes.moved(request.queue.topic)
+            self._again(link, request, response, certain=True, at_once=False)
 
     def _again(self, link: Link, request: SealedBatch, response: Command, *, certain: bool, at_once: bool) -> None:
         """Handle a failed transmission by restarting from the oldest unsettled request."""

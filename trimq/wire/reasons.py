@@ -54,6 +54,8 @@ class Reason(StrEnum):
     """The same for the whole broker."""
     READ_ONLY = "read_only"
     """An operator has turned off sending for the topic or the broker, for example to drain it."""
+    PAUSED = "paused"
+    """The topic's queues are about to change, so the send must be repeated, by a new route."""
     ALREADY_ENDED = "already_ended"
     """The transaction has already ended with another outcome."""
     ALREADY_RECALLED = "already_recalled"

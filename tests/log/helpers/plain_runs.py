@@ -74,7 +74,7 @@ class Server:
             admission.sends,
             self.config,
             pipeline.idle,
-            pipeline.over_quota,
+            pipeline.refuses,
             pipeline.defer_all,
             self.counters.took,
         )

@@ -18,6 +18,7 @@ __all__ = [
     "DeleteGroupHeader",
     "DeleteTopicHeader",
     "GroupStatusHeader",
+    "PauseSendsHeader",
     "PurgeTopicHeader",
     "QueryConsumeQueueHeader",
     "StatsDataHeader",
@@ -126,6 +127,14 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
             order=topic.order,
             attributes=",".join(f"+{name}={value}" for name, value in topic.attributes.items()),
         )
+
+
+class PauseSendsHeader(Header, frozen=True, kw_only=True):
+    """Code 9125."""
+
+    topic: str
+    pause_ms: int
+    """Counted from now. It replaces an earlier pause."""
 
 
 class PurgeTopicHeader(Header, frozen=True, kw_only=True):
