@@ -33,9 +33,33 @@ def test_an_idle_connection_is_left_alone() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         async with client_of(cluster) as mq:
             link = await mq.instance.links.get("a0:1")
+            await anyio.sleep(0.1)  # until the first heartbeat has its response
             cluster.servers["a0:1"].frozen = True
             await anyio.sleep(20)
             assert not link.channel.closed
+
+    run("trio", body)
+
+
+def test_a_broker_that_no_route_lists_gets_a_heartbeat_on_a_new_connection() -> None:
+    """A leader hint can name it, or the route can change while the client connects. Replies need the heartbeat."""
+
+    async def body() -> None:
+        cluster = Cluster({"a": 3}, topics={"t": 1})
+        usual, introduced = cluster.respond, []
+
+        def respond(server, command):
+            if command.code == RequestCode.HEART_BEAT:
+                introduced.append(server.addr)
+            return usual(server, command)
+
+        cluster.respond = respond
+        restarted = cluster.groups["a"].addresses.pop()
+        async with client_of(cluster) as mq:
+            await mq.send("t", b"x")
+            await mq.instance.links.get(restarted)
+            await anyio.sleep(0.1)
+            assert restarted in introduced
 
     run("trio", body)
 

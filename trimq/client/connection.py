@@ -456,15 +456,15 @@ class Instance:
     def _introduce(self, link: Link) -> None:
         """Send a heartbeat on a new link, because a broker drops a client's memberships with its connection."""
         for view in self.routes.groups:
-            if link.addr in view.all_addresses:
+            if link.addr in view.targets(replicas=True):
                 self._is_trimq[view.name] = link.is_trimq
                 for listener in self.on_new_link:
                     listener(view.name)
-                if self._producers or self._consumers:
-                    heartbeat = self._heartbeat()
-                    heartbeat.opaque = link.channel.next_opaque()
-                    link.channel.submit(link.channel.request(heartbeat), heartbeat.opaque, lambda _reply: None)
-                return
+                break
+        if self._producers or self._consumers:
+            heartbeat = self._heartbeat()
+            heartbeat.opaque = link.channel.next_opaque()
+            link.channel.submit(link.channel.request(heartbeat), heartbeat.opaque, lambda _reply: None)
 
     def _new_group(self) -> None:
         if self._producers or self._consumers:
