@@ -29,7 +29,7 @@ from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
 from trimq.message.permissions import PERM_WRITE
 from trimq.message.record import Record, RecordHead
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_FOR_GROUP, KEEP_UNTIL_DONE
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_FOR_GROUP, KEEP_UNTIL_DONE, STRICT_ORDER
 from trimq.wire.sorted_names import SortedNames
 
 __all__ = [
@@ -88,6 +88,8 @@ class Topic:
     limits: RetentionLimits
     is_kept: bool
     """Whether its messages are kept until done (`broker.consuming.backlog.unfinished`)."""
+    is_strict: bool
+    """Whether it keeps strict order. Only then can its sends be paused (`broker.topics.pause`)."""
     read_count: int
     """The number of readable queues, as clients number them."""
     write_count: int
@@ -240,6 +242,7 @@ def topic_of(op: TopicPut) -> Topic:
         "holds_copies": names.is_reserved(op.name) or names.is_retry(op.name),
         "limits": RetentionLimits.stored(op.attributes),
         "is_kept": attributes.get(KEEP_UNTIL_DONE) == "true",
+        "is_strict": attributes.get(STRICT_ORDER) == "true",
     }
     if isinstance(op, LogicalTopicPut):
         return LogicalTopic(

@@ -135,7 +135,7 @@ class Pipeline:
 
     def refuses(self, topic: Topic) -> bool:
         """Return whether a passing state of a writable topic may keep sends from being stored."""
-        return topic.tid in self.over_quota or is_paused(self._admission, topic)
+        return topic.tid in self.over_quota or (topic.is_strict and is_paused(self._admission, topic))
 
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
         """Run the deferral step for the compiled path's special sends, and return them as messages without bodies.
@@ -181,7 +181,7 @@ class Pipeline:
                 "space is freed",
                 Reason.DISK_FULL.ext,
             )
-        if topic is not None and entrance not in _CRON and is_paused(self._admission, topic):
+        if topic is not None and topic.is_strict and entrance not in _CRON and is_paused(self._admission, topic):
             message.refusal = paused(topic.name)
         elif topic is not None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.

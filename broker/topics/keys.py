@@ -25,7 +25,6 @@ from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, STRICT_FLAG, pick_
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import TopicRouteData
-from trimq.wire.body.topic_config import STRICT_ORDER
 from trimq.wire.key_map import KeyMap
 
 __all__ = [
@@ -78,7 +77,7 @@ def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
 def route_flags(tables: Tables, topic: Topic) -> int:
     """Return the system flags for a topic's route, from which producers derive how keys map to queues."""
     flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG | STRICT_FLAG)
-    if topic.attributes.get(STRICT_ORDER) == "true":
+    if topic.is_strict:
         flags |= STRICT_FLAG
     if topic.compacted:
         flags |= COMPACTED_FLAG | (OLD_KEYS_FLAG if is_old_topic(tables, topic) else 0)

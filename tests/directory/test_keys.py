@@ -363,6 +363,7 @@ def test_the_pause_of_a_tool_that_dies_survives_a_restart_and_ends_by_itself():
     async def scenario(cluster):
         async with cluster.sim.client() as mq:
             await mq.admin.create_topic("t", queues=2, groups=[A])
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
             await mq.admin.session.request(A, RequestCode.PAUSE_SENDS, {"topic": "t", "pauseMs": "8000"})
             began = trio.current_time()
             await cluster.machines[A][0].kill()

@@ -39,6 +39,7 @@ def topic(name: str, queues: int = 4) -> dict[str, object]:
     return {"topic": name, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6}
 
 
+STRICT_T = {key: str(value) for key, value in topic("T").items()} | {"attributes": "+order.strict=true"}
 CHANGES: Mapping[int, Word] = {
     Code.UPDATE_AND_CREATE_TOPIC: changing("topics", "new_topics", **topic("New")),
     Code.UPDATE_AND_CREATE_TOPIC_LIST: changing(
@@ -125,6 +126,7 @@ async def prepare(user: User) -> None:
     """Create a topic with messages and two consumer groups, of which g has read two messages."""
     for _ in range(3):
         await user.send("T", b"x")
+    assert (await user.request(Code.UPDATE_AND_CREATE_TOPIC, STRICT_T)).code == 0
     for group in ("g", "h"):
         data = json.dumps({"groupName": group}).encode()
         assert (await user.request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, data)).code == 0
