@@ -57,5 +57,11 @@ class Producing:
         checks = add(TransactionChecks(config, state, store, admission, replicator, clients, clock, counters, reach))
         self.transactions = add(TransactionProcessor(config, *base, access, self.router, checks))
         self.plain = PlainSends(
-            admission.sends, config, pipeline.idle, pipeline.refuses, pipeline.defer_all, counters.took
+            admission.sends,
+            config,
+            pipeline.idle,
+            pipeline.over_quota,
+            pipeline.is_paused,
+            pipeline.defer_all,
+            counters.took,
         )

@@ -8,7 +8,7 @@ ends the run and is handled on its own. Both paths store the same bytes and send
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -60,19 +60,21 @@ class PlainSends:
         sends: Sends,
         config: BrokerConfig,
         idle: Callable[[], bool],
-        refuses: Callable[[Topic], bool],
+        over_quota: Container[int],
+        is_paused: Callable[[Topic], bool],
         defer: DeferAll,
         took: Callable[[int, int, str], None],
     ) -> None:
         """`idle` returns whether the produce pipeline has nothing to do for plain sends.
 
-        `refuses` and `defer` are `Pipeline.refuses` and `Pipeline.defer_all`. `took` counts messages and bytes.
+        `over_quota`, `is_paused` and `defer` are those of the `Pipeline`. `took` counts messages and bytes.
         """
         self._sends = sends
         self._leader_term = sends.leader_term
         self._config = config
         self._idle = idle
-        self._refuses = refuses
+        self._over_quota = over_quota
+        self._is_paused = is_paused
         self._defer = defer
         self._took = took
         self._lookahead = _LOOKAHEAD_MAX
@@ -127,8 +129,8 @@ class PlainSends:
         queues, tids, multi_tags = [], [], []
         for name in run.topics:
             info = term.view.topic(name)
-            if info is not None and self._refuses(info):
-                info = None
+            if info is not None and (info.tid in self._over_quota or (info.is_strict and self._is_paused(info))):
+                info = None  # the pipeline refuses it
             queues.append(info.write_queues if info is not None and (info.plain_sends or diverted) else 0)
             tids.append(info.tid if info is not None else -1)
             multi_tags.append(info is not None and info.filter_type == MULTI_TAG)
@@ -173,7 +175,7 @@ class PlainSends:
         """Have the pipeline turn special sends into delayed or half messages. The run ends at the first failure."""
         queues = []
         for info in map(term.view.topic, run.topics):
-            if info is not None and info.plain_sends and not self._refuses(info):
+            if info is not None and info.plain_sends and info.tid not in self._over_quota and not self._is_paused(info):
                 queues.append(info.write_queues)
             else:
                 queues.append(0)

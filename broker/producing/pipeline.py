@@ -6,8 +6,8 @@ runs `STEPS`, which route it and may write to the log. A request with several me
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
 The compiled path (`broker.log.plain_sends`) accepts only sends for which every step is a no-op. It checks
-`Pipeline.idle` for the broker, and `Topic.plain_sends` and `Pipeline.refuses` for the topic. The exception is the
-last step, which it runs through `Pipeline.defer_all` for delayed and half messages.
+`Pipeline.idle` for the broker, and `Topic.plain_sends`, `Pipeline.over_quota` and `Pipeline.is_paused` for the topic.
+The exception is the last step, which it runs through `Pipeline.defer_all` for delayed and half messages.
 """
 
 from __future__ import annotations
@@ -133,9 +133,8 @@ class Pipeline:
         writable = self._config.permission & PERM_WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
 
-    def refuses(self, topic: Topic) -> bool:
-        """Return whether a passing state of a writable topic may keep sends from being stored."""
-        return topic.tid in self.over_quota or (topic.is_strict and is_paused(self._admission, topic))
+    def is_paused(self, topic: Topic) -> bool:
+        return is_paused(self._admission, topic)
 
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
         """Run the deferral step for the compiled path's special sends, and return them as messages without bodies.
@@ -181,7 +180,7 @@ class Pipeline:
                 "space is freed",
                 Reason.DISK_FULL.ext,
             )
-        if topic is not None and topic.is_strict and entrance not in _CRON and is_paused(self._admission, topic):
+        if topic is not None and topic.is_strict and entrance not in _CRON and self.is_paused(topic):
             message.refusal = paused(topic.name)
         elif topic is not None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.

@@ -33,7 +33,7 @@ def pause(admission: Admission, topic: Topic, pause_ms: int) -> Op:
 
 
 def is_paused(admission: Admission, topic: Topic) -> bool:
-    until = admission.view.tables.rows.get(PAUSED_UNTIL, topic.tid)
+    until = admission.view.tables.rows.get(PAUSED_UNTIL, topic.tid) if topic.is_strict else None
     return until is not None and admission.steady_time() < until
 
 

@@ -74,7 +74,8 @@ class Server:
             admission.sends,
             self.config,
             pipeline.idle,
-            pipeline.refuses,
+            pipeline.over_quota,
+            pipeline.is_paused,
             pipeline.defer_all,
             self.counters.took,
         )
