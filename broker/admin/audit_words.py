@@ -13,7 +13,7 @@ _WORDS: Final = {
     Code.UPDATE_AND_CREATE_TOPIC_LIST: "created or changed topics",
     Code.UPDATE_AND_CREATE_STATIC_TOPIC: "set the logical queues of topic",
     Code.DELETE_TOPIC_IN_BROKER: "deleted topic",
-    Code.PAUSE_SENDS: "paused the sends to topic",
+    Code.PAUSE_KEYS: "guarded the keys of topic",
     Code.PURGE_TOPIC: "purged topic",
     Code.MOVE_QUEUES: "moved logical queues",
     Code.HAND_OVER_QUEUES: "handed over logical queues",

@@ -27,7 +27,7 @@ from broker.auth.rights import (
 )
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog.lag import Backlog
-from broker.deferred.pending import pending_for
+from broker.deferred.pending import pending_for, pending_message_for
 from broker.directory.messages import TopicChange
 from broker.directory.rules import deleting_attributes, require_one_kind
 from broker.directory.service import Directory
@@ -36,7 +36,7 @@ from broker.log.charging import paying_account, with_charges
 from broker.log.metadata_ops import automatic_topic, create_topic
 from broker.metadata.directory import HEADER, RECORDS, UNRECORDED, Record, Share, shares_elsewhere
 from broker.metadata.idempotency import window_ms
-from broker.metadata.ops import LEVEL_6, TRIM_LEVEL, ConfigPut, Op, TopicDel, TopicPut, key_of
+from broker.metadata.ops import LEVEL_6, LEVEL_8, TRIM_LEVEL, ConfigPut, Op, TopicDel, TopicPut, key_of
 from broker.metadata.retention_limits import RetentionLimits, without_limits
 from broker.metadata.retry_topics import deletions_with_topic
 from broker.metadata.topic_rules import Use, conflict
@@ -45,9 +45,9 @@ from broker.peers import Peers
 from broker.server.request import Refused, Request, require_local
 from broker.server.routes import Needs, route
 from broker.store.errors import StoreError
+from broker.topics.key_moves import pause
 from broker.topics.mapping_forms import client_offsets, mapping_detail, mapping_infos
 from broker.topics.owners import Owners, succeeded
-from broker.topics.pause import pause
 from broker.topics.read_only import grace_period
 from broker.topics.retention import TopicRetention
 from trimq.errors import BadName, ProtocolError
@@ -76,7 +76,7 @@ from trimq.wire.body.topic_config import (
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, PauseSendsHeader, TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, DeleteTopicHeader, PauseKeysHeader, TopicStatsHeader
 from trimq.wire.headers.route import GetRouteHeader
 from trimq.wire.reasons import Reason
 
@@ -401,12 +401,18 @@ class TopicAdmin(Component):
             )
         return ""
 
-    @route(RequestCode.PAUSE_SENDS, right=CREATE_TOPIC)
-    async def pause_sends(self, request: Request) -> bytes:
-        """Respond once every send that precedes the pause is stored."""
-        header = PauseSendsHeader.from_ext(request.ext)
-        await self._admission.apply([pause(self._admission, self._topic(request), header.pause_ms)])
-        return request.success()
+    @route(RequestCode.PAUSE_KEYS, right=CREATE_TOPIC)
+    async def pause_keys(self, request: Request) -> bytes:
+        """Respond with what the topic has received before the pause, and with anything that it has yet to receive."""
+        if self._state.settings.feature_level < LEVEL_8:
+            raise Refused(ResponseCode.REQUEST_CODE_NOT_SUPPORTED, "a pause of keys needs feature level 8")
+        pause_ms, info = PauseKeysHeader.from_ext(request.ext).pause_ms, self._topic(request)
+        if pause_ms is not None:
+            await self._admission.apply([pause(self._admission, info, pause_ms)])
+        pending = "" if pause_ms == 0 else await pending_message_for(self._state, self._store, info)
+        await self._admission.settle()
+        received = sum(map(self._store.queues.next_offset, _queue_keys(info)))
+        return request.success({"received": str(received)} | ({"pending": pending} if pending else {}))
 
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:

@@ -12,20 +12,18 @@ from msgspec import Raw, structs
 from broker.cluster.wire_forms import topic_config
 from broker.config import BrokerConfig
 from broker.log.metadata_ops import TEMPLATE_TOPIC
-from broker.metadata.directory import HEADER, RECORDS, Member, Share, first_shares
 from broker.metadata.ops import TopicPut
 from broker.metadata.state import GroupState
-from broker.metadata.topics import Topic, topic_of
-from broker.topics.keys import route_flags
+from broker.metadata.topics import topic_of
+from broker.topics.keys import key_map, route_flags
 from broker.topics.mapping_forms import mapping_info
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_INHERIT
 from trimq.wire.body.base import UNSET, encode_body
-from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
 
-__all__ = ["TEMPLATE_PERM", "AdvertisedTopics", "RoutePage", "key_map", "registration_body"]
+__all__ = ["TEMPLATE_PERM", "AdvertisedTopics", "RoutePage", "registration_body"]
 
 PAGE_BYTES: Final = 128 << 10
 TEMPLATE_PERM: Final = 7
@@ -61,19 +59,6 @@ def registration_body(page: RoutePage, version: DataVersion) -> bytes:
 
 def _object(members: bytearray) -> Raw:
     return Raw(b"".join((b"{", memoryview(members)[:-1], b"}")))
-
-
-def key_map(state: GroupState, topic: Topic) -> dict[str, int]:
-    """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
-    rows = state.rows
-    if topic.renumbers or (header := rows.single(HEADER)) is None:
-        return {}
-    members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
-    shares = record.shares if record is not None else {}
-    if len(shares) <= 1 and (origin := state.topics.spreading.get(topic.name)):
-        own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
-        shares = first_shares(own, origin, members)
-    return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
 
 
 class AdvertisedTopics:

@@ -20,7 +20,7 @@ from trimq.message import properties
 from trimq.message.names import TIMER_TOPIC, TRANSIT_TOPIC
 from trimq.message.record import Record, unpack_records
 
-__all__ = ["pending_for"]
+__all__ = ["pending_for", "pending_message_for"]
 
 READ_COUNT: Final = 512
 READ_BYTES: Final = 256 << 10
@@ -28,12 +28,17 @@ READ_BYTES: Final = 256 << 10
 
 async def pending_for(state: GroupState, store: MessageStore, topic: Topic) -> str:
     """Describe one thing that waits here for a topic, or return "". This may read all waiting messages."""
+    if schedule := next(cron_schedules_of(state.tables, topic.tid), None):
+        return f"the schedule {schedule.name}"
+    return await pending_message_for(state, store, topic)
+
+
+async def pending_message_for(state: GroupState, store: MessageStore, topic: Topic) -> str:
+    """Like `pending_for`, but ignore schedules."""
 
     def has_pending(data: bytes) -> bool:
         return any(_is_pending(state, record, topic) for record in unpack_records(data))
 
-    if schedule := next(cron_schedules_of(state.tables, topic.tid), None):
-        return f"the schedule {schedule.name}"
     async for half in Sliced(list(state.transactions.open.values()), 64):
         if has_pending(await store.read_record(half.position) or b""):
             return "an undecided transaction"

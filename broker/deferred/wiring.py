@@ -61,7 +61,7 @@ class Producing:
             config,
             pipeline.idle,
             pipeline.over_quota,
-            pipeline.is_paused,
+            pipeline.checks_keys,
             pipeline.defer_all,
             counters.took,
         )

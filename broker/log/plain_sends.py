@@ -61,20 +61,20 @@ class PlainSends:
         config: BrokerConfig,
         idle: Callable[[], bool],
         over_quota: Container[int],
-        is_paused: Callable[[Topic], bool],
+        checks_keys: Callable[[Topic], bool],
         defer: DeferAll,
         took: Callable[[int, int, str], None],
     ) -> None:
         """`idle` returns whether the produce pipeline has nothing to do for plain sends.
 
-        `over_quota`, `is_paused` and `defer` are those of the `Pipeline`. `took` counts messages and bytes.
+        `over_quota`, `checks_keys` and `defer` are those of the `Pipeline`. `took` counts messages and bytes.
         """
         self._sends = sends
         self._leader_term = sends.leader_term
         self._config = config
         self._idle = idle
         self._over_quota = over_quota
-        self._is_paused = is_paused
+        self._checks_keys = checks_keys
         self._defer = defer
         self._took = took
         self._lookahead = _LOOKAHEAD_MAX
@@ -129,7 +129,7 @@ class PlainSends:
         queues, tids, multi_tags = [], [], []
         for name in run.topics:
             info = term.view.topic(name)
-            if info is not None and (info.tid in self._over_quota or (info.is_strict and self._is_paused(info))):
+            if info is not None and (info.tid in self._over_quota or (info.is_strict and self._checks_keys(info))):
                 info = None  # the pipeline refuses it
             queues.append(info.write_queues if info is not None and (info.plain_sends or diverted) else 0)
             tids.append(info.tid if info is not None else -1)
@@ -175,7 +175,12 @@ class PlainSends:
         """Have the pipeline turn special sends into delayed or half messages. The run ends at the first failure."""
         queues = []
         for info in map(term.view.topic, run.topics):
-            if info is not None and info.plain_sends and info.tid not in self._over_quota and not self._is_paused(info):
+            if (
+                info is not None
+                and info.plain_sends
+                and info.tid not in self._over_quota
+                and not self._checks_keys(info)
+            ):
                 queues.append(info.write_queues)
             else:
                 queues.append(0)

@@ -79,7 +79,7 @@ __all__ = [
 WRITABLE_UNTIL: Final = RowKind[int, int]("writable until", (Part.TOPIC,), NUMBER)
 """The log time until which a topic that has lost its write permission still accepts sends."""
 PAUSED_UNTIL: Final = RowKind[int, int]("paused until", (Part.TOPIC,), NUMBER)
-"""The log time until which a topic's senders must wait, because its queues change."""
+"""The log time until which a strict topic's keyed sends must wait, because its queues change."""
 ITEMS_RELEASED: Final = RowKind[int, int]("items released", (Part.TOPIC,), NUMBER)
 """The sum of a logical topic's generations here, when a drain found that no owner referred to this replica group."""
 

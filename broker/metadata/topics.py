@@ -89,7 +89,7 @@ class Topic:
     is_kept: bool
     """Whether its messages are kept until done (`broker.consuming.backlog.unfinished`)."""
     is_strict: bool
-    """Whether it keeps strict order. Only then can its sends be paused (`broker.topics.pause`)."""
+    """Whether it keeps strict order. Only then can its keys be paused (`broker.topics.key_moves`)."""
     read_count: int
     """The number of readable queues, as clients number them."""
     write_count: int

@@ -6,7 +6,7 @@ runs `STEPS`, which route it and may write to the log. A request with several me
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
 The compiled path (`broker.log.plain_sends`) accepts only sends for which every step is a no-op. It checks
-`Pipeline.idle` for the broker, and `Topic.plain_sends`, `Pipeline.over_quota` and `Pipeline.is_paused` for the topic.
+`Pipeline.idle` for the broker, and `Topic.plain_sends`, `Pipeline.over_quota` and `Pipeline.checks_keys` for the topic.
 The exception is the last step, which it runs through `Pipeline.defer_all` for delayed and half messages.
 """
 
@@ -25,7 +25,7 @@ from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.store.message_store import MessageStore
-from broker.topics.pause import is_paused, paused
+from broker.topics.key_moves import keys_are_moving, keys_moving, may_store
 from broker.topics.read_only import is_read_only, read_only
 from trimq.errors import BadName
 from trimq.message import imports, names, properties
@@ -75,6 +75,7 @@ ONCE: Final = RequestKind("a send with an idempotency key", defers=True)
 REPLY: Final = RequestKind("a reply")
 SCHEDULE: Final = RequestKind("a schedule")
 OCCURRENCE: Final = RequestKind("a schedule", approved=True)
+_ORDER_KEY: Final = properties.SHARDING_KEY.encode()
 _CRON: Final = (SCHEDULE, OCCURRENCE)
 
 Elements = list[BatchElement] | None
@@ -133,8 +134,9 @@ class Pipeline:
         writable = self._config.permission & PERM_WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
 
-    def is_paused(self, topic: Topic) -> bool:
-        return is_paused(self._admission, topic)
+    def checks_keys(self, topic: Topic) -> bool:
+        """Return whether a send may be refused for the queue of its order key."""
+        return keys_are_moving(self._admission, topic)
 
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
         """Run the deferral step for the compiled path's special sends, and return them as messages without bodies.
@@ -162,7 +164,7 @@ class Pipeline:
         topic = self._admission.view.topic(name)
         if self._before_store is not None or names.is_derived(name.decode()):
             return True
-        return topic is not None and (topic.compacted or topic.prioritised or topic.lite)
+        return topic is not None and (topic.compacted or topic.prioritised or topic.lite or self.checks_keys(topic))
 
     # --- checks
 
@@ -180,9 +182,7 @@ class Pipeline:
                 "space is freed",
                 Reason.DISK_FULL.ext,
             )
-        if topic is not None and topic.is_strict and entrance not in _CRON and self.is_paused(topic):
-            message.refusal = paused(topic.name)
-        elif topic is not None and is_read_only(self._admission, topic):
+        if topic is not None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.
             in_transit = message.relayed and message.producer_group == names.TRANSIT_TOPIC
             message.refusal = None if in_transit else read_only(topic.name, config)
@@ -208,6 +208,14 @@ class Pipeline:
             )
         if topic is not None and message.queue_id >= topic.write_count and message.queue_id >= topic.read_count:
             raise no_such_queue(name, message.queue_id, topic.queue_count)
+
+    def _placement(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+        if topic is None or not topic.is_strict or entrance in _CRON or not self.checks_keys(topic):
+            return
+        found = (properties.get(each.properties, _ORDER_KEY) for each in batch or (message,))
+        keys = [key.decode(errors="replace") for key in found if key]
+        if not may_store(self._admission, topic, keys, (self._config.broker_name, message.queue_id)):
+            message.refusal = message.refusal or keys_moving(topic.name)
 
     def _size(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if (size := len(message.properties)) > properties.MAX_BYTES:
@@ -282,7 +290,17 @@ class Pipeline:
         state = self._admission.view.producers.find(producer)
         return state is not None and epoch == state.epoch and first < state.next
 
-    CHECKS: Final[tuple[Step, ...]] = (_writable, _target, _size, _properties, _names, _key, _expiry, _extensions)
+    CHECKS: Final[tuple[Step, ...]] = (
+        _writable,
+        _target,
+        _placement,
+        _size,
+        _properties,
+        _names,
+        _key,
+        _expiry,
+        _extensions,
+    )
 
     # --- steps
 

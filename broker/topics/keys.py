@@ -16,14 +16,17 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 from zlib import crc32
 
+from broker.metadata.directory import HEADER, RECORDS, Member, Share, first_shares
 from broker.metadata.ops import Op
 from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC, PAUSED_UNTIL
+from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.errors import keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, STRICT_FLAG, pick_by_key, place_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_WRITE
+from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.key_map import KeyMap
 
@@ -32,6 +35,7 @@ __all__ = [
     "adopt_key_rule",
     "has_old_key_rule",
     "implied_key",
+    "key_map",
     "mark_old_topics",
     "may_adopt_key_rule",
     "route_flags",
@@ -84,6 +88,19 @@ def route_flags(tables: Tables, topic: Topic) -> int:
     return flags
 
 
+def key_map(state: GroupState, topic: Topic) -> dict[str, int]:
+    """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
+    rows = state.rows
+    if topic.renumbers or (header := rows.single(HEADER)) is None:
+        return {}
+    members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
+    shares = record.shares if record is not None else {}
+    if len(shares) <= 1 and (origin := state.topics.spreading.get(topic.name)):
+        own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
+        shares = first_shares(own, origin, members)
+    return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
+
+
 def implied_key(topic: Topic | None, keys: Sequence[str]) -> str | None:
     """Return the default order key. In a compacted topic it is the message's keys, so each key stays in one queue."""
     return " ".join(keys) if keys and topic is not None and topic.compacted else None
@@ -102,7 +119,7 @@ class _Placement:
     local: Topic | None = None
     """The topic in this replica group. Any update, even to equal values, may accompany a change in other groups."""
     paused_until: int | None = None
-    """The end of the topic's last pause of sends. It is set again after the change that the pause was for."""
+    """The end of the topic's last pause of keys. It is set again after the change that the pause was for."""
     requested: float = -math.inf
     learned: float = -math.inf
     keys: KeyMap = field(default_factory=KeyMap)

@@ -315,7 +315,7 @@ class Client {
     const pairs = { WAIT: "true", ...properties };
     for (const name of TRANSACTION_PROPERTIES) delete pairs[name]; // nobody would commit it
     const isNewId = !pairs.UNIQ_KEY;
-    const id = pairs.UNIQ_KEY ||= this.#nextId();
+    pairs.UNIQ_KEY ||= this.#nextId();
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
     if (orderKey || orderKey === 0 || orderKey === 0n) pairs.__SHARDINGKEY = orderKey;
@@ -330,7 +330,18 @@ class Client {
     }
     await this.blobsRead.get(topic); // so that no later send overtakes a Blob
     if (!bytes) throw new TrimqError("cannot read the Blob");
-    const queue = await this.#queueFor(topic, pairs);
+    for (let pause = 20; ; pause = Math.min(pause * 2, 400)) {
+      try {
+        return await this.#sendTo(await this.#queueFor(topic, pairs), topic, pairs, bytes, { isNewId, until });
+      } catch (error) {
+        if (!error.keysMoving || Date.now() + pause > until) throw error;
+      }
+      await sleep(pause);
+      await this.route(topic, { fresh: true });
+    }
+  }
+
+  async #sendTo(queue, topic, pairs, bytes, { isNewId, until }) {
     const ext = {
       a: "BROWSER_PRODUCER", b: topic, c: TEMPLATE_TOPIC, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
@@ -339,7 +350,8 @@ class Client {
     if (isNewId) ext.newId = "true"; // so the broker need not guess whether its response has arrived
     // Retry only in this replica group, because no other could deduplicate the id.
     const response = await this.call(queue.group.name, Code.SEND, ext, bytes, { until, done: STORED });
-    return { id, topic, broker: queue.group.name, queue: Number(response.ext.queueId), offset: Number(response.ext.queueOffset) };
+    const { queueId, queueOffset } = response.ext;
+    return { id: pairs.UNIQ_KEY, topic, broker: queue.group.name, queue: Number(queueId), offset: Number(queueOffset) };
   }
 
   /**
@@ -463,6 +475,7 @@ class Client {
           this.#noteLeader(name, response.ext);
           if (done.has(response.code)) return response;
           last = new TrimqError(response.remark || `response code ${response.code}`, response.code);
+          if (response.ext.reason === "keys_moving") throw Object.assign(last, { final: true, keysMoving: true });
           if (FINAL.has(response.code)) throw Object.assign(last, { final: true });
           break; // a temporary error: back off before the next attempt
         } catch (error) {

@@ -222,7 +222,14 @@ async def fail_in_a_child_s_cleanup():
         nursery.start_soon(trio.sleep_forever)
 
 
-@pytest.mark.parametrize("handler", [fail_in_cleanup, fail_in_a_child_s_cleanup])
+async def raise_a_group_in_cleanup():
+    try:
+        await trio.sleep_forever()
+    finally:
+        raise ExceptionGroup("the rollback has failed", [ConnectionError(), OSError()])
+
+
+@pytest.mark.parametrize("handler", [fail_in_cleanup, fail_in_a_child_s_cleanup, raise_a_group_in_cleanup])
 @for_every_kind()
 async def test_so_does_one_whose_cleanup_then_fails(service, handler):
     async def work(number, message):

@@ -18,18 +18,19 @@ PATIENCE_S = 15
 """How long a caller waits, which is more than a client's default timeout."""
 
 
-def run(scenario, replication="single"):
+def run(scenario, replication="single", groups=GROUPS):
     """Run `scenario(cluster)` and return its result."""
     results = []
 
     async def main(sim):
-        cluster = Cluster(sim, Layout(replication=replication, groups=len(GROUPS), accounts=False, level=LEVEL))
-        for _ in GROUPS:
+        cluster = Cluster(sim, Layout(replication=replication, groups=len(groups), accounts=False, level=LEVEL))
+        for _ in groups:
             await cluster.add_group()
         await cluster.wait_until_whole()
         await trio.sleep(3)
-        async with sim.client() as mq:
-            await mq.admin.move_home(A)
+        if len(groups) > 1:
+            async with sim.client() as mq:
+                await mq.admin.move_home(A)
         results.append(await scenario(cluster))
 
     with simulated_tools():

@@ -1,6 +1,7 @@
 """Every sender gives a key the same queue, and an outage moves only the keys of the replica group that is down."""
 
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -287,19 +288,16 @@ def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(ch
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("change", "way"),
-    [
-        *(
-            (change, way)
-            for change in ("update_topic", "drain")
-            for way in sorted(SENDERS.keys() - {"redrive", "celery"})
-        ),
-        *((change, "send") for change in sorted(STRICT_CHANGES.keys() - {"update_topic", "drain"})),
-    ],
+    ("change", "groups", "quiet_s"),
+    [("update_topic", [A], 0), ("drain", GROUPS, 0), ("extend_topic", GROUPS, 3)],
+    ids=["update", "drain", "extend"],
 )
-def test_no_send_reaches_a_key_s_former_queue_once_a_strict_topic_is_found_finished(change, way, tmp_path, monkeypatch):
-    """Keys are sent at the moment of that finding and for two seconds. Nothing consumes them."""
-    found_finished, sends_start = trio.Event(), {key: 0.2 * number for number, key in enumerate(KEYS)}
+@pytest.mark.parametrize("way", sorted(SENDERS.keys() - {"redrive", "celery"}))
+def test_no_send_reaches_a_key_s_former_queue_once_a_strict_topic_is_found_finished(
+    way, change, groups, quiet_s, tmp_path, monkeypatch
+):
+    """Keys are sent from `quiet_s` after that finding, for two seconds. Nothing consumes them."""
+    found_finished, sends_start = trio.Event(), {key: quiet_s + 0.2 * number for number, key in enumerate(KEYS)}
 
     @asynccontextmanager
     async def slowly(*args):
@@ -334,16 +332,18 @@ def test_no_send_reaches_a_key_s_former_queue_once_a_strict_topic_is_found_finis
         assert stored == {(key, pick_by_key(key_queues, key)) for key in acknowledged}
 
     acknowledged = set()
-    run(scenario)
-    assert acknowledged >= set(KEYS[-3:] if way == "grpc" else KEYS)  # unlike the test's, its real clients retry
+    run(scenario, groups=groups)
+    assert acknowledged >= set(KEYS[6:] if way == "grpc" else KEYS)  # a gRPC send fails during the pause
 
 
 @pytest.mark.slow
-def test_a_change_of_a_strict_topic_is_refused_for_a_send_between_its_check_and_its_pause(monkeypatch):
+@pytest.mark.parametrize("fields", [{}, {"delay": timedelta(hours=1)}], ids=["plain", "delayed"])
+def test_a_change_of_a_strict_topic_is_refused_for_a_send_between_its_check_and_its_pause(fields, monkeypatch):
     async def scenario(cluster):
         async def then_send(*args):
-            await require_finished(*args)
-            await mq.send("t", "text", order_key=KEYS[0])
+            received = await require_finished(*args)
+            await mq.send("t", "text", order_key=KEYS[0], **fields)
+            return received
 
         async with cluster.sim.client() as mq:
             await mq.admin.create_topic("t", queues=2, groups=[A])
@@ -364,11 +364,27 @@ def test_the_pause_of_a_tool_that_dies_survives_a_restart_and_ends_by_itself():
         async with cluster.sim.client() as mq:
             await mq.admin.create_topic("t", queues=2, groups=[A])
             await mq.admin.update_topic("t", attributes="+order.strict=true")
-            await mq.admin.session.request(A, RequestCode.PAUSE_SENDS, {"topic": "t", "pauseMs": "8000"})
+            await mq.admin.session.request(A, RequestCode.PAUSE_KEYS, {"topic": "t", "pauseMs": "8000"})
             began = trio.current_time()
             await cluster.machines[A][0].kill()
             await cluster.machines[A][0].start()
             await mq.send("t", "text", order_key=KEYS[0])
             assert 7 < trio.current_time() - began < 10
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("apart_s", [0, 0.01, 0.03])
+def test_two_programs_may_give_an_idle_strict_topic_the_same_queues_at_once(apart_s):
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq, cluster.sim.client() as other:
+            await mq.admin.create_topic("t", queues=2, groups=[A])
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(other.admin.create_topic, "t", queues=3))
+                await trio.sleep(apart_s)
+                await mq.admin.create_topic("t", queues=3)
+            assert len(await mq.admin.topic_queues("t")) == 3
 
     run(scenario)

@@ -72,3 +72,27 @@ def test_keys_select_the_same_queues(name):
     assert places["strict"] == places["compacted"] == own
     moved = [queue if queue in running else pick_by_key(running, key) for key, queue in zip(KEYS, own, strict=True)]
     assert places["plain"] == moved
+
+
+RETRY = """
+const client = new Client([], gatewayOf, 1000), tried = [];
+const route = (count) => JSON.stringify({
+  brokerDatas: [{ brokerName: "a", brokerAddrs: { 0: "127.0.0.1:1" } }],
+  queueDatas: [{ brokerName: "a", perm: 6, readQueueNums: count, writeQueueNums: count, topicSysFlag: 0 }],
+});
+client.requestNameServer = async () => ({ code: 0, ext: {}, body: utf8.encode(route(tried.length ? 3 : 2)) });
+client.link = () => ({
+  request: async (_, ext) => tried.push(Number(ext.e)) > 1
+    ? { code: 0, ext: { queueId: ext.e } }
+    : { code: 2, ext: { reason: "keys_moving" } },
+});
+await client.send("t", "", { orderKey: "b" });
+await client.close();
+console.log(JSON.stringify(tried));
+"""
+
+
+def test_a_send_that_is_refused_because_keys_move_goes_to_its_new_queue():
+    script = SOURCE.read_text(encoding="utf-8") + RETRY
+    tried = json.loads(subprocess.check_output(["node", "--input-type=module"], input=script.encode()))
+    assert tried == [pick_by_key(range(2), "b"), pick_by_key(range(3), "b")] == [0, 2]

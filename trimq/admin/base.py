@@ -157,4 +157,4 @@ class AdminBase:
     def _moving_keys(
         self, topic: str, shares: Mapping[str, int], *, force: bool = False
     ) -> AbstractAsyncContextManager[None]:
-        return nullcontext() if force else moving_keys(self._instance, self._routed, topic, shares)
+        return nullcontext() if force or not shares else moving_keys(self._instance, self._routed, topic, shares)

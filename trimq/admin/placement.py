@@ -345,7 +345,7 @@ class Drain:
         leaders = await _leaders(self.session)
         staying = {*self.others, *await not_drained(self.session, list(leaders))} - {self.group}
         strict_topics = set(self.strict_topics)
-        for config in self.plain:
+        for config in sorted(self.plain, key=lambda each: each.topicName not in strict_topics):  # which may refuse
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
             name, is_open, perms = config.topicName, config.perm & PERM_WRITE, dict[str, int]()

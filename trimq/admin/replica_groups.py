@@ -387,7 +387,7 @@ class BrokerAdmin(AdminBase):
         """
         work = await Drain.of(self.session, name, to)
         is_unchecked = preview or force
-        for topic in () if is_unchecked else work.strict_topics:  # so that a refusal comes before any change
+        for topic in () if is_unchecked else work.strict_topics:  # so that a refusal rarely comes halfway
             await check_keys_may_move(self._instance, self._routed, topic, {name: 0})
         catalog: list[str] = []
         guard = partial(self._moving_keys, force=is_unchecked)

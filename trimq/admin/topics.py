@@ -604,8 +604,8 @@ class TopicAdmin(AdminBase):
             # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
             unrouted |= targets.keys() - routed
-        writable = write_queues or queues or 0
-        async with self._moving_keys(name, dict.fromkeys(targets, writable), force=force or not writable):
+        shares = dict.fromkeys(targets, writable) if (writable := write_queues or queues) else {}
+        async with self._moving_keys(name, shares, force=force):
             return await self.session.apply(update, targets, prepare=read)
 
     async def set_retention(

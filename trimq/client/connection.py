@@ -590,8 +590,8 @@ def unacknowledged(status: int, id: str) -> SendUnknown:
 
 
 def _may_succeed_unchanged(response: Command) -> bool:
-    """After a pause of its topic, a send's queue must be chosen again."""
-    return response.code in RETRIABLE_CODES and reason_of(response) != Reason.PAUSED
+    """Return whether to repeat a request as it is. If keys are moving, the caller must choose the queue again."""
+    return response.code in RETRIABLE_CODES and reason_of(response) != Reason.KEYS_MOVING
 
 
 def refusal(response: Command, addr: str) -> TrimqError:

@@ -42,12 +42,13 @@ def _is_failed_cleanup(error: BaseException, cancelled: type[BaseException]) -> 
 
     A handler's child tasks raise theirs in a group, under Trio together with their cancellations.
     """
-    if isinstance(error, BaseExceptionGroup) and (errors := error.split(cancelled)[1]) is not None:
-        return all(_is_failed_cleanup(each, cancelled) for each in errors.exceptions)
     context = error.__context__
     while context is not None and not isinstance(context, cancelled):
         context = context.__context__
-    return context is not None and isinstance(error, Exception) and not isinstance(error, OUTCOMES)
+    if context is not None and isinstance(error, Exception):
+        return not isinstance(error, OUTCOMES)
+    errors = error.split(cancelled)[1] if isinstance(error, BaseExceptionGroup) else None
+    return errors is not None and all(_is_failed_cleanup(each, cancelled) for each in errors.exceptions)
 
 
 async def run_handlers(

@@ -189,7 +189,7 @@ class OnceSender:
                 await self._instance.routes.refresh(head.topic)
                 if all(self._partitioners.known.get(topic) is each for topic, each in used.items()):
                     raise _error_of(response, group, head)
-            elif reason_of(response) == Reason.PAUSED:
+            elif reason_of(response) == Reason.KEYS_MOVING:
                 for topic in used:
                     await self._instance.routes.refresh(topic)
             elif response.code == ResponseCode.TOPIC_NOT_EXIST and queue is None:

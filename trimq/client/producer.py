@@ -372,7 +372,7 @@ class Producer:
             elif isinstance(outcome, NoRoute):
                 await self._partitioners.leave(queues)
             has_moved = isinstance(outcome, BrokerError) and outcome.code == ResponseCode.NOT_LEADER_FOR_QUEUE
-            if not (has_moved or (isinstance(outcome, Busy) and outcome.reason == Reason.PAUSED)):
+            if not (has_moved or (isinstance(outcome, Busy) and outcome.reason == Reason.KEYS_MOVING)):
                 return [_receipt(slot) for slot in slots]
             if anyio.current_time() >= deadline:
                 raise NotStored(f"message {messages[0].id}: its queues keep moving")

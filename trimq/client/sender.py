@@ -422,8 +422,8 @@ class Sender:
             self.last_error = None
             self._instance.note_durability(self.group, response)
             self._stored(link, request, response)
-        elif reason_of(response) == Reason.PAUSED:
-            self._topic_paused(link, request, response)
+        elif reason_of(response) == Reason.KEYS_MOVING:
+            self._keys_moving(link, request, response)
         elif code in _NOT_STORED:
             self._again(link, request, response, certain=True, at_once=news or code == ResponseCode.OUT_OF_SEQUENCE)
         elif code == ResponseCode.OUTCOME_UNKNOWN:
@@ -515,7 +515,7 @@ class Sender:
                 self._go_to(ext["home"], int(ext["generation"]))
             self._restart()
 
-    def _topic_paused(self, link: Link, request: SealedBatch, response: Command) -> None:
+    def _keys_moving(self, link: Link, request: SealedBatch, response: Command) -> None:
         """Retry in the queues of the next route. Only its caller can choose those of an atomic send."""
         if request.atomic:
             self._reject(link, request, refusal(response, link.addr))

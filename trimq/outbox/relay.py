@@ -84,7 +84,7 @@ REDIRECTS_MAX: Final = 6
 _SEQUENCE_CONFLICT: Final = frozenset({ResponseCode.STALE_SEQUENCE, ResponseCode.OUT_OF_SEQUENCE})
 _REFUSED_HERE: Final = frozenset({ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST})
 _TEMPORARY: Final = frozenset(
-    {Reason.READ_ONLY, Reason.PAUSED, Reason.NO_SUCH_QUEUE, Reason.OVER_QUOTA, Reason.LOGIN_FAILED}
+    {Reason.READ_ONLY, Reason.KEYS_MOVING, Reason.NO_SUCH_QUEUE, Reason.OVER_QUOTA, Reason.LOGIN_FAILED}
 )
 """The refusals that are about the topic's or the account's present state. Their rows wait, as for a missing topic."""
 
@@ -508,7 +508,7 @@ class Relay:
                 await self._observer.stored(batch.queue.topic, group, int(response.ext.get("queueOffset", 0)))
             await self._write(batches.settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
-        elif rejects_message(response) or response.code in _REFUSED_HERE or reason_of(response) == Reason.PAUSED:
+        elif rejects_message(response) or response.code in _REFUSED_HERE or reason_of(response) == Reason.KEYS_MOVING:
             # An attempt whose response was lost may have been stored. The next offer finds that out.
             self._confirmed.pop(stream, None)
             await self._refuse(batch, await self._final_error(batch, response, group))

@@ -266,8 +266,8 @@ class RequestCode(IntEnum):
     """trimq extension: ask whether a worker is the last to have started of those that decide on a task's schedule."""
     IMPORT_POSITION = 9124
     """trimq extension: store what a consumer group has finished and tried after its offset in a queue."""
-    PAUSE_SENDS = 9125
-    """trimq extension: make a topic's senders wait for a limited time, while its queues change."""
+    PAUSE_KEYS = 9125
+    """trimq extension: make a strict topic's keyed sends wait for a limited time, while its queues change."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -19,7 +19,6 @@ import trio
 
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.other_groups import OtherGroups
-from broker.cluster.route_pages import key_map
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.metadata.idempotency import KEYS, KEYS_ADOPTED, PLACEMENTS, KeyPlacement
@@ -32,7 +31,7 @@ from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.slices import Sliced
-from broker.topics.keys import route_flags
+from broker.topics.keys import key_map, route_flags
 from broker.topics.owners import Owners, succeeded
 from trimq.errors import TrimqError
 from trimq.message.keys import takes_keys

@@ -46,7 +46,7 @@ CHANGES: Mapping[int, Word] = {
         "topics", "new_topics", body={"topicConfigList": [{"topicName": "New"}]}
     ),
     Code.DELETE_TOPIC_IN_BROKER: changing("topics", "new_topics", "offsets", "progress", topic="T"),
-    Code.PAUSE_SENDS: changing("progress", topic="T", pauseMs=1000),
+    Code.PAUSE_KEYS: changing("progress", topic="T", pauseMs=1000),
     Code.PURGE_TOPIC: changing("progress", topic="T"),  # the trim marks; test_topic_retention checks the queues
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: changing("groups", body={"groupName": "g", "retryMaxTimes": 3}),
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: changing(

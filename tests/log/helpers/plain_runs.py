@@ -75,7 +75,7 @@ class Server:
             self.config,
             pipeline.idle,
             pipeline.over_quota,
-            pipeline.is_paused,
+            pipeline.checks_keys,
             pipeline.defer_all,
             self.counters.took,
         )

@@ -18,7 +18,7 @@ __all__ = [
     "DeleteGroupHeader",
     "DeleteTopicHeader",
     "GroupStatusHeader",
-    "PauseSendsHeader",
+    "PauseKeysHeader",
     "PurgeTopicHeader",
     "QueryConsumeQueueHeader",
     "StatsDataHeader",
@@ -129,12 +129,12 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
         )
 
 
-class PauseSendsHeader(Header, frozen=True, kw_only=True):
+class PauseKeysHeader(Header, frozen=True, kw_only=True):
     """Code 9125."""
 
     topic: str
-    pause_ms: int
-    """Counted from now. It replaces an earlier pause."""
+    pause_ms: int | None = None
+    """Counted from now, and replaces an earlier pause. Without it, the request changes nothing."""
 
 
 class PurgeTopicHeader(Header, frozen=True, kw_only=True):
