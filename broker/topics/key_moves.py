@@ -35,7 +35,8 @@ def pause(admission: Admission, topic: Topic, pause_ms: int) -> Op:
     if not 0 <= pause_ms <= PAUSE_MAX_MS:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"pauseMs must be between 0 and {PAUSE_MAX_MS}, got {pause_ms}")
     if not topic.is_strict:
-        remark = f"topic {topic.name} has no strict order here: run `trimq topic update {topic.name} --strict-order on`"
+        advice = f"run `trimq topic update {topic.name} --strict-order on`"
+        remark = f"topic {topic.name} has strict order in only some replica groups: {advice}"
         raise Refused(ResponseCode.INVALID_PARAMETER, remark)
     return PAUSED_UNTIL.put(topic.tid, admission.steady_time() + pause_ms)
 

@@ -3,6 +3,7 @@
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from trimq.admin.topics import as_edits
 from trimq.backup.restore import restore
 from trimq.backup.save import save
 from trimq.client.routes import ROUTE_REFRESH_S
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.keys import KEYED_S, STRICT_FLAG, pick_by_key
 from trimq.wire.codes import RequestCode
 
@@ -248,6 +249,7 @@ STRICT_CHANGES = {
     "extend_topic": lambda admin, **force: admin.extend_topic("t", **force),
     "drain": lambda admin, **force: admin.drain_replica_group(A, wait_s=0, **force),
     "create_topic": lambda admin: admin.create_topic("t", queues=3),
+    "create_topic in groups": lambda admin: admin.create_topic("t", queues=2, groups=[A, B]),
     "topic create --broker": lambda admin: new_topic(admin, "t", 2, {}, broker=B),
 }
 
@@ -280,6 +282,7 @@ def test_a_strict_topic_gets_other_queues_only_when_its_messages_are_finished(ch
                 await STRICT_CHANGES[change](mq.admin, force=True)
             await trio.sleep(1)
             assert len(await mq.admin.topic_queues("t")) > 2
+            assert all("order.strict" in each.attributes for each in (await mq.admin.topic_info("t")).brokers.values())
         async with cluster.sim.client() as mq:  # so a key's new messages could overtake its unfinished ones
             assert [(await mq.send("t", "text", order_key=key)).queue for key in KEYS] != before
 
@@ -316,7 +319,7 @@ def test_no_send_reaches_a_key_s_former_queue_once_a_strict_topic_is_found_finis
 
     async def scenario(cluster):
         async with cluster.sim.client() as mq:
-            await mq.admin.create_topic("t", queues=2, groups=[A, B] if change == "drain" else [A])
+            await mq.admin.create_topic("t", queues=2, groups=groups if change == "drain" else [A])
             await trio.sleep(1)
             await mq.admin.update_topic("t", attributes="+order.strict=true")
             async with SENDERS[way](cluster.sim, "t", tmp_path) as send, trio.open_nursery() as nursery:
@@ -386,5 +389,57 @@ def test_two_programs_may_give_an_idle_strict_topic_the_same_queues_at_once(apar
                 await trio.sleep(apart_s)
                 await mq.admin.create_topic("t", queues=3)
             assert len(await mq.admin.topic_queues("t")) == 3
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_sends_that_are_refused_for_different_reasons_all_follow_their_keys_to_fewer_queues():
+    """The producer has missed the change. Some of its queues are gone, and the others have other keys."""
+
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq, cluster.sim.client() as sender:
+            await mq.admin.create_topic("t", queues=5)
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            await sender.send("t", "first", order_key=KEYS[0])
+            await trio.sleep(2 * ROUTE_REFRESH_S + 5)
+            await mq.admin.purge_topic("t")
+            with patch.object(sender.instance.routes, "moved"):
+                await mq.admin.update_topic("t", queues=3)
+            sends = {key: partial(sender.send, "t", key, order_key=key) for key in KEYS}
+            assert await succeeded(sends) == sends.keys()
+
+    run(scenario, groups=[A])
+
+
+@pytest.mark.slow
+def test_no_key_map_of_a_drain_has_both_the_drained_replica_group_and_its_new_heir():
+    async def scenario(cluster):
+        async def watch():
+            while True:
+                seen.add(frozenset(each.group for each in (await mq.admin.route("t")).key_queues))
+
+        async with cluster.sim.client() as mq, trio.open_nursery() as nursery:
+            await mq.admin.create_topic("t", queues=2, groups=[A, B])
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            nursery.start_soon(watch)
+            await mq.admin.drain_replica_group(A, [GROUPS[2]], wait_s=0)
+            nursery.cancel_scope.cancel()
+
+    seen = set()
+    run(scenario)
+    assert frozenset(GROUPS[1:]) in seen
+    assert frozenset(GROUPS) not in seen
+
+
+@pytest.mark.slow
+def test_a_strict_topic_keeps_its_queues_while_the_home_is_down():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            await mq.admin.create_topic("t", queues=2, groups=[B])
+            await mq.admin.update_topic("t", attributes="+order.strict=true")
+            await Outage(A).begin(cluster)
+            with pytest.raises(NoRoute, match=A):
+                await mq.admin.update_topic("t", queues=3, broker=B)
 
     run(scenario)

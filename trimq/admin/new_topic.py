@@ -10,6 +10,7 @@ from trimq.admin.session import Outcome
 from trimq.admin.topic_requests import not_drained, topic_table
 from trimq.admin.topics import READ_WRITE, as_edits
 from trimq.errors import BadRequest
+from trimq.wire.body.topic_config import STRICT_ORDER
 
 __all__ = ["new_topic"]
 
@@ -65,6 +66,8 @@ async def new_topic(
     if holders and info.compacted:
         raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
     if holders and broker:
+        if any(each.attributes.get(STRICT_ORDER) == "true" for each in info.brokers.values()):
+            attributes = as_edits({**settings, STRICT_ORDER: "true"})
         async with admin._moving_keys(topic, {broker: queues}):
             return await put_in([])
     active = [] if broker else await not_drained(admin.session, known)

@@ -368,6 +368,8 @@ class Drain:
                 perms[self.group] = config.perm & ~PERM_WRITE
                 steps.append(f"{name}: becomes read-only in {self.group}")
                 if name in strict_topics:
+                    if sum(bool(perm & PERM_WRITE) for perm in having.values()) > 1:
+                        perms = dict(reversed(perms.items()))  # a new heir is not paused, so it must come last
                     steps[-1] += ", and its keys move: that is refused until it is consumed, so first stop its senders"
             async with guard(name, {self.group: 0}) if name in strict_topics else nullcontext():
                 for group, perm in () if preview else perms.items():

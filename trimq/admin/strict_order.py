@@ -32,7 +32,7 @@ PAUSE_MS = 8_000
 
 async def check_keys_may_move(instance: Instance, session: Session, topic: str, shares: Mapping[str, int]) -> None:
     """Raise what `moving_keys` would raise now, without pausing any send."""
-    if route := await _route_if_keys_move(instance, topic, shares):
+    if route := await _route_if_keys_move(instance, session, topic, shares):
         await _require_finished(instance, session, route)
 
 
@@ -42,13 +42,13 @@ async def moving_keys(
 ) -> AsyncIterator[None]:
     """Guard a block that gives a topic these numbers of queues, by replica group.
 
-    Raises `BadRequest` if that would move keys that have unfinished messages, and `NoRoute` if that depends on a
-    replica group that is down.
+    Raises `BadRequest` if that would move keys that have unfinished messages, and `NoRoute` if it would move
+    keys while a replica group is down.
     """
-    if (route := await _route_if_keys_move(instance, topic, shares)) is None:
+    if (route := await _route_if_keys_move(instance, session, topic, shares)) is None:
         yield
         return
-    finished = await _require_finished(instance, session, route)  # the slow part, so it comes before the pause
+    finished = await _require_finished(instance, session, route)  # before the pause, which is to be short
     paused_until = anyio.current_time() + PAUSE_MS / 1000
     try:
         received = await _received(session, route, pause_ms=PAUSE_MS)
@@ -65,12 +65,15 @@ async def moving_keys(
             await _received(session, route, pause_ms=0)
 
 
-async def _route_if_keys_move(instance: Instance, topic: str, shares: Mapping[str, int]) -> Route | None:
+async def _route_if_keys_move(
+    instance: Instance, session: Session, topic: str, shares: Mapping[str, int]
+) -> Route | None:
     route = await instance.namesrv.route(topic)
     if route is None or route.owners or not route.sys_flag & STRICT_FLAG or shares.items() <= route.keys.shares.items():
         return None
     if route.down:
         raise group_is_down(*route.down)
+    await session.require_all(route.groups[0].cluster)  # the brokers get the new key map from the directory's home
     return route
 
 

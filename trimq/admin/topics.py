@@ -49,6 +49,7 @@ from trimq.wire.body.topic_config import (
     KEEP_FOR_GROUP,
     KEEP_TIME,
     KEEP_UNTIL_DONE,
+    STRICT_ORDER,
     TopicConfig,
 )
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -262,6 +263,8 @@ class TopicAdmin(AdminBase):
         is_everywhere = groups is None and not (known_route and known_route.sys_flag & (STRICT_FLAG | COMPACTED_FLAG))
         if groups is None and known_route is not None and known_route.sys_flag & STRICT_FLAG:
             chosen = [group for group in chosen if known_route.group(group)] or chosen  # more would move its keys
+        elif known_route is not None and known_route.sys_flag & STRICT_FLAG and not all(map(known_route.group, chosen)):
+            attributes = {**attributes, STRICT_ORDER: "true"}  # for the replica groups that are new to it
         if kept := await self._groups_with_keys(known_route):
             if groups is not None and not kept >= set(chosen):
                 raise BadRequest(

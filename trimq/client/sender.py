@@ -280,7 +280,6 @@ class Sender:
         """Try to connect to one replica. On failure there is still no link, and `run` calls this again."""
         if self.accumulator.sequenced and self.accumulator.unsettled:
             self._restart()  # since the last one, late refusals may have freed messages for other replica groups
-        self._follow_keys()
         if self._logical is not None and (not self.healthy or not self._view.addresses):
             await self._follow_route(self._logical)
         targets = [addr for addr in self._instance.targets(self.group) if addr not in self._avoid]
@@ -519,9 +518,15 @@ class Sender:
         """Retry in the queues of the next route. Only its caller can choose those of an atomic send."""
         if request.atomic:
             self._reject(link, request, refusal(response, link.addr))
-        else:
-            self._instance.routes.moved(request.queue.topic)
+            return
+        self._instance.routes.moved(request.queue.topic)
+        if request.in_flight > 1 or request.doubtful:
             self._again(link, request, response, certain=True, at_once=False)
+            return
+        self.last_error, self.failed_at = refusal(response, link.addr), anyio.current_time()
+        self._pause_until = self.failed_at + RETRY_S
+        self._put_back(self.accumulator.withdraw(request))
+        self._follow_keys()
 
     def _again(self, link: Link, request: SealedBatch, response: Command, *, certain: bool, at_once: bool) -> None:
         """Handle a failed transmission by restarting from the oldest unsettled request."""
