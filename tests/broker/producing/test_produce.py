@@ -102,6 +102,8 @@ async def schedule(site: Site, case: Case) -> str:
 async def grpc(site: Site, case: Case) -> str:
     props = dict(case.props)
     system = pb.SystemProperties(message_id="7" * 34, keys=props.pop("KEYS", "").split())
+    if properties.SHARDING_KEY in props:
+        system.message_group, system.message_type = props.pop(properties.SHARDING_KEY), pb.FIFO
     if properties.PRIORITY in props:
         system.priority = int(props.pop(properties.PRIORITY))
     message = pb.Message(topic={"name": case.topic}, system_properties=system, user_properties=props, body=case.body)
@@ -153,7 +155,7 @@ def stored(site: Site) -> int:
 
 
 async def test_every_step_is_covered() -> None:
-    tested_below = {"_properties", "_priority", "_credit", "_note_expiry", "_defer"}
+    tested_below = {"_placement", "_properties", "_priority", "_credit", "_note_expiry", "_defer"}
     tested_below.add("_names")  # in test_names_in_properties.py
     assert {step.__name__ for step in (*Pipeline.CHECKS, *Pipeline.STEPS)} == {step for step, _ in CASES} | tested_below
 
@@ -168,6 +170,23 @@ async def test_every_send_path_refuses_and_stores_nothing(name: tuple[str, str],
             refusal = await entrance(site, case)
             assert case.otherwise.get(entrance.__name__, case.refusal) in refusal, entrance.__name__
         assert stored(site) == 0
+
+
+@pytest.mark.parametrize("entrance", [each for each in ENTRANCES if each is not schedule])
+async def test_a_key_waits_for_a_pause_and_is_then_kept_out_of_other_queues(
+    entrance: RequestKind, autojump_clock
+) -> None:
+    in_queue_0, in_queue_1 = (
+        Case(props={properties.SHARDING_KEY: key}, attributes="+order.strict=true") for key in "ca"
+    )
+    async with open_site(in_queue_0) as site:
+        assert (await site.user.request(Code.PAUSE_KEYS, {"topic": "T", "pauseMs": "5000"})).code == 0
+        assert "are changing" in await entrance(site, in_queue_0)
+        await trio.sleep(5)
+        if entrance is not grpc:  # for which the broker chooses the queue
+            assert "are changing" in await entrance(site, in_queue_1)
+        assert stored(site) == 0
+        assert await entrance(site, in_queue_0) == ""
 
 
 @every_entrance
