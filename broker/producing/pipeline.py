@@ -214,7 +214,7 @@ class Pipeline:
             return
         found = (properties.get(each.properties, _ORDER_KEY) for each in batch or (message,))
         keys = [key.decode(errors="replace") for key in found if key]
-        if not may_store(self._admission, topic, keys, (self._config.broker_name, message.queue_id)):
+        if keys and not may_store(self._admission, topic, keys, (self._config.broker_name, message.queue_id)):
             message.refusal = message.refusal or keys_moving(topic.name)
 
     def _size(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["keys_are_moving", "keys_moving", "may_store", "pause"]
 
 PAUSE_MAX_MS: Final = 60_000
+"""The longest pause that one request may ask for."""
 
 
 def pause(admission: Admission, topic: Topic, pause_ms: int) -> Op:

@@ -27,7 +27,7 @@ __all__ = ["check_keys_may_move", "moving_keys"]
 log = library_log(__name__)
 
 PAUSE_MS = 8_000
-"""The longest pause for one change. It is shorter than a send's default timeout."""
+"""The timeout of a pause, in case this tool dies before it ends it. It is shorter than a send's default timeout."""
 
 
 async def check_keys_may_move(instance: Instance, session: Session, topic: str, shares: Mapping[str, int]) -> None:
