@@ -37,7 +37,7 @@ REPEAT_AFTER_S: Final = 0.5
 class Attempt(Candidate):
     """The `MessageOwner` of a consumer's message."""
 
-    __slots__ = ("engine", "has_time_limit", "is_in_run", "outcome")
+    __slots__ = ("engine", "error_scope", "has_time_limit", "is_in_run", "outcome")
 
     def __init__(self, engine: Engine[Any], lane: Hashable | None, is_suspect: bool) -> None:
         self.state, self.lane, self.is_suspect, self.waits = WAITING, lane, is_suspect, ()  # `super` would cost a call
@@ -48,6 +48,8 @@ class Attempt(Candidate):
         self.is_interrupted = False
         self.is_repeating = False
         self.has_time_limit = True
+        self.error_scope: Any = None
+        """Its handler's scope in Sentry's SDK. Another task than the handler's may store its dead letter."""
 
     # What a source provides, beside the methods of `Candidate`
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 import sentry_sdk
 from sentry_sdk.scope import use_isolation_scope
 
+from trimq.client.attempt import attempt_of
 from trimq.client.model import Received
 from trimq.client.tracebacks import exc_info_of
 from trimq.message.retry import Failure
@@ -18,9 +18,6 @@ if TYPE_CHECKING:
     from sentry_sdk._types import Event, ExcInfo
 
 __all__ = ["in_own_scope", "reporting_dead_letter"]
-
-_latest: ContextVar[tuple[str, sentry_sdk.Scope] | None] = ContextVar("latest", default=None)
-"""The id and scope of this task's latest job. Its dead letter is stored after its handler has ended."""
 
 
 def _new_scope(message: Received) -> sentry_sdk.Scope:
@@ -44,7 +41,7 @@ def _new_scope(message: Received) -> sentry_sdk.Scope:
 
 
 async def in_own_scope(handle: Callable[[Received], Awaitable[object]], message: Received) -> object:
-    _latest.set((message.id, scope := _new_scope(message)))
+    attempt_of(message).error_scope = scope = _new_scope(message)
     with use_isolation_scope(scope):
         return await handle(message)
 
@@ -52,8 +49,7 @@ async def in_own_scope(handle: Callable[[Received], Awaitable[object]], message:
 @contextmanager
 def reporting_dead_letter(message: Received, cause: Failure) -> Iterator[None]:
     """Send the event. The block logs an error, which some versions of the SDK would report again."""
-    latest = _latest.get()
-    scope = latest[1].fork() if latest and latest[0] == message.id else _new_scope(message)
+    scope = (attempt_of(message).error_scope or _new_scope(message)).fork()
     with use_isolation_scope(scope):
         if cause.error is None:
             sentry_sdk.capture_message(f"a job of {message.topic} is dead: {cause.reason}", "error")

@@ -25,6 +25,7 @@ def check_sentry(python: str | Path, namesrv: str, loop: str) -> None:
         "one": ("plain", "KeyError", 2),
         "two": ("plain", "KeyError", 2),
         "late": ("slow", "TimeoutError", 2),
+        "stuck": ("stubborn", "TimeoutError", 1),
         "pushed": ("events", "KeyError", 2),
     }
     assert sorted(event["tags"]["job_id"] for event in events) == sorted(ids[name] for name in expected)

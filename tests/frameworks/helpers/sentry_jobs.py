@@ -4,6 +4,7 @@ import json
 import logging
 import sys
 import time
+from contextlib import suppress
 
 import anyio
 import sentry_sdk
@@ -54,6 +55,15 @@ async def slow(name: str) -> None:
     await anyio.sleep_forever()
 
 
+@app.task(retry=RetryPolicy(max_attempts=1), timeout=0.05)
+async def stubborn(name: str, message: Received = injected) -> None:
+    """Ignore the cancellation, so that the worker gives the job up, as it does with a thread that hangs."""
+    note(name)
+    while message.id not in dead:
+        with anyio.CancelScope(shield=True), suppress(anyio.get_cancelled_exc_class()):
+            await anyio.sleep(0.02)
+
+
 @app.on("events", group="audit", start=Start.FIRST, retry=TWICE)
 async def audit(name: str) -> None:
     note(name)
@@ -63,7 +73,7 @@ async def audit(name: str) -> None:
 async def main():
     logging.getLogger("trimq").addHandler(Dead(logging.ERROR))
     jobs = {"recovers": charge, "fails": charge, "declined": charge, "stated": charge}
-    jobs |= {"one": plain, "two": plain, "late": slow}
+    jobs |= {"one": plain, "two": plain, "late": slow, "stuck": stubborn}
     async with app.sending():
         ids = {name: (await task.send(name)).id for name, task in jobs.items()}
         ids["pushed"] = (await app.mq.send("events", "pushed")).id
