@@ -95,7 +95,6 @@ NEEDS: dict[str, Need] = {
     "catalog-stays-local": step(e.AddReplicaGroup),
     "batches-skip-a-check": step(a.UpdateTable),
     "tasks: idempotency keys are forgotten": step(a.SendTwice),
-    "tasks: a new topic is not kept": both(step(e.DeleteTopic, ("task",)), step(e.ExpireLog)),
     "tasks: a dead letter has no result": step(a.Send, ("task",), behaviour=("is rejected",)),
 }
 """What a program needs in order to meet each bug. Only such programs are tried."""
@@ -197,6 +196,9 @@ RARE = {
     ),
     "topics-are-known-by-name": _program(
         Layout(), Service("push"), a.Send(delay_s=30), e.DeleteTopic(after_s=0.5), a.Wait(), a.Send()
+    ),
+    "tasks: a new topic is not kept": _program(
+        Layout(level=7), Service(), a.Send(), a.Wait(), e.DeleteTopic(), a.Wait(3), a.Send()
     ),
     "tasks: idempotency keys stay behind": _program(
         Layout(groups=2), Service(), e.AddQueues(after_s=0.5), *[a.SendTwice(apart_s=20)] * 4
