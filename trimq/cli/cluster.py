@@ -56,6 +56,8 @@ class _Commands(click.Group):
     def invoke(self, ctx: click.Context) -> Any:  # Any: as in click
         try:
             return super().invoke(ctx)
+        except BrokenPipeError:  # the reader (`| head`) closed the pipe; click exits quietly
+            raise
         except (ClusterError, TrimqError, OSError) as error:
             echo(*f"trimq: {error}".splitlines(), err=True)  # may end with log lines
             ctx.exit(1)
@@ -206,17 +208,19 @@ async def _wait_until_up(cluster: LocalCluster, demo: bool, starting: list[str])
             )
         if demo:
             try:
-                await _send_and_consume(cluster)
+                report = await _send_and_consume(cluster)
             except* (TrimqError, trio.TooSlowError) as errors:
                 reason = str(first_cause(errors)) or f"timed out after {DEMO_TIMEOUT_S:.0f} s"
             else:
                 reason = ""
             if reason:
                 raise ClusterError(f"sending and consuming test messages failed (pass --no-demo to skip): {reason}")
+            echo(report)
         return await observe_after_elections(client, cluster)
 
 
-async def _send_and_consume(cluster: LocalCluster) -> None:
+async def _send_and_consume(cluster: LocalCluster) -> str:
+    """Return a line that reports the times."""
     start = trio.current_time()
     run_id = trimq.Message(topic=DEMO_TOPIC, body=b"").id.encode()  # an earlier run may have left messages
     received: set[bytes] = set()
@@ -240,11 +244,12 @@ async def _send_and_consume(cluster: LocalCluster) -> None:
                     await stream.send(trimq.Message(topic=DEMO_TOPIC, body=b"%s %d" % (run_id, number)))
             sent_s = trio.current_time() - start
             await all_received.wait()
-            echo(
-                f"{DEMO_MESSAGES} messages sent in {sent_s:.2f} s, each acknowledged by"
-                f" {ACKNOWLEDGED_BY[cluster.strategy]}; all consumed after {trio.current_time() - start:.2f} s."
-            )
+            consumed_s = trio.current_time() - start
             nursery.cancel_scope.cancel()
+    return (
+        f"{DEMO_MESSAGES} messages sent in {sent_s:.2f} s, each acknowledged by"
+        f" {ACKNOWLEDGED_BY[cluster.strategy]}; all consumed after {consumed_s:.2f} s."
+    )
 
 
 @command.command()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -129,3 +130,14 @@ def test_a_cluster_starts_in_the_environment_of_another(tmp_path: Path) -> None:
         assert "broker-a is healthy" in run("status").stdout
     finally:
         run("down")
+
+
+@pytest.mark.parametrize("name", ["up", "status"])
+def test_a_command_is_quiet_when_its_reader_has_closed_the_pipe(name, tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with local_cluster(tmp_path, groups=1, nodes=1) as cluster, open(writer, "wb") as closed:
+        command = [sys.executable, "-m", "trimq", "cluster", name, "--dir", str(cluster.directory)]
+        done = subprocess.run(command, stdout=closed, stderr=subprocess.PIPE, text=True, timeout=120)
+        assert (done.returncode, done.stderr) == (1, "")
+        assert all(map(cluster.running, cluster.processes))
