@@ -207,12 +207,11 @@ async def _wait_until_up(cluster: LocalCluster, demo: bool, starting: list[str])
                 f"see {cluster.directory / 'logs'}"
             )
         if demo:
+            report = reason = ""
             try:
                 report = await _send_and_consume(cluster)
             except* (TrimqError, trio.TooSlowError) as errors:
                 reason = str(first_cause(errors)) or f"timed out after {DEMO_TIMEOUT_S:.0f} s"
-            else:
-                reason = ""
             if reason:
                 raise ClusterError(f"sending and consuming test messages failed (pass --no-demo to skip): {reason}")
             echo(report)
