@@ -239,7 +239,8 @@ class TopicAdmin(AdminBase):
         - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
         Returns once the running replica groups have the topic. One that is down gets it when it returns. Raises the
-        error of the first replica group that rejects it. The call is safe to retry.
+        error of the first replica group that rejects it. The call is safe to retry. Changing the queues of a topic with
+        strict order needs all replica groups.
         """
         check_topic(name)
         _checked_queues(queues)

@@ -85,7 +85,8 @@ class Admin:
         - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
         Returns once the running replica groups have the topic. One that is down gets it when it returns. Raises the
-        error of the first replica group that rejects it. The call is safe to retry.
+        error of the first replica group that rejects it. The call is safe to retry. Changing the queues of a topic with
+        strict order needs all replica groups.
         """
         return self._portal.call(
             partial(
