@@ -447,6 +447,7 @@ class Sending:
         }
         if not owner:
             return Command(code=RequestCode.SEND_MESSAGE_V2, ext=header, body=body)
+        header["c"] = self._keys.template_for(topic, owner)
         # Use code 10, because the compiled path ignores unknown fields.
         spelled_out = SendHeader(**{**structs.asdict(SendHeader.from_ext(header)), "key_owner": owner})
         return Command(code=RequestCode.SEND_MESSAGE, ext=spelled_out.to_ext(), body=body)

@@ -36,7 +36,7 @@ from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Origin, Topics, op_for, topic_of
-from trimq.message.names import QUARANTINE_GROUP, is_derived, is_retry, retry_topic
+from trimq.message.names import FROM_DIRECTORY, QUARANTINE_GROUP, is_derived, is_retry, retry_topic
 from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.body.quotas import LEVEL_8_QUOTAS
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP
@@ -120,6 +120,12 @@ def automatic_topic(
     tables: Overlaid, rules: CreationRules, text: str, default_topic: bytes, default_queues: int, *, unit: bool = False
 ) -> TopicPut:
     """Return what an application's topic would be if it were created automatically. Raises `Refused`."""
+    elsewhere = shares_elsewhere(tables.rows, text)
+    if default_topic == FROM_DIRECTORY.encode():
+        if not elsewhere and tables.rows.single(HEADER) is not None:
+            remark = f"this replica group has yet to get topic {text!r} from the directory: try again"
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
+        default_topic = TEMPLATE_TOPIC
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
     usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & PERM_INHERIT)
     if not rules.auto_create_topic or not usable:
@@ -127,7 +133,7 @@ def automatic_topic(
             ResponseCode.TOPIC_NOT_EXIST,
             f"topic {text!r} does not exist and cannot be created automatically; create it first (updateTopic)",
         )
-    if elsewhere := shares_elsewhere(tables.rows, text):
+    if elsewhere:
         group = min(elsewhere)
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST,

@@ -253,7 +253,7 @@ class AtomicProcessor(Component):
         messages = [
             PutMessage(
                 topic.encode(), queue, body, raw, flag, sys_flag, header.born_timestamp, host,
-                sequence=sequence, producer_group=header.producer_group,
+                sequence=sequence, default_topic=header.default_topic.encode(), producer_group=header.producer_group,
             )
             for topic, queue, sys_flag, flag, raw, body in rows
         ]  # fmt: skip

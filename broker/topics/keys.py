@@ -225,6 +225,10 @@ class KeyRouter:
             return self._name, pick_by_key(range(self._local_count(topic)), key)
         return place_key(placement.queues, placement.substitutes, key)
 
+    def template_for(self, name: str, group: str) -> str:
+        """Return the template that a send to the replica group from `choose` names."""
+        return (self._placements.get(name) or _Placement()).keys.template_for(group)
+
     def _takes_keys(self, topic: Topic) -> bool:
         return takes_keys(topic.perm, route_flags(self._tables, topic))
 

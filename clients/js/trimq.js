@@ -32,6 +32,7 @@ const STORED = new Set([ResponseCode.OK, ResponseCode.FLUSH_DISK_TIMEOUT, Respon
 const OK_ONLY = new Set([ResponseCode.OK]);
 const FINAL = new Set([ResponseCode.ILLEGAL, ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST]);
 const TEMPLATE_TOPIC = "TBW102";
+const FROM_DIRECTORY = "%DIRECTORY%"; // the template for a replica group that is down, and may have missed the topic's creation
 const GATEWAY_OFFSET = 4;
 const VERSION = 479;
 const CONNECT_MS = 3_000;
@@ -342,8 +343,9 @@ class Client {
   }
 
   async #sendTo(queue, topic, pairs, bytes, { isNewId, until }) {
+    const template = queue.group.isRecorded ? FROM_DIRECTORY : TEMPLATE_TOPIC;
     const ext = {
-      a: "BROWSER_PRODUCER", b: topic, c: TEMPLATE_TOPIC, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),
+      a: "BROWSER_PRODUCER", b: topic, c: template, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
       n: queue.group.name,
     };
@@ -411,7 +413,10 @@ class Client {
     }
     // Leader hints use the registered address, but the route may advertise a different one to this network.
     this.advertised = new Map(response.ext.advertised?.split(";").map((pair) => pair.split("=")));
-    if (response.code === ResponseCode.TOPIC_NOT_EXIST) return known?.groups ?? null;
+    if (response.code === ResponseCode.TOPIC_NOT_EXIST) {
+      for (const group of known?.down ?? []) group.isRecorded = false;
+      return known?.groups ?? null;
+    }
     if (response.code !== ResponseCode.OK) throw new TrimqError(response.remark, response.code);
     const { groups, down } = readRoute(JSON.parse(text.decode(response.body)));
     const before = known ? [...known.groups.filter(isWritable), ...known.down] : [];
@@ -805,7 +810,7 @@ function readRoute(data) {
     .sort(byName);
   const down = [...(data.missingQueues ?? []), ...(data.vacatedQueues ?? [])]
     .filter((queues) => !brokers.has(queues.brokerName))
-    .map((queues) => ({ name: queues.brokerName, writes: queues.writeQueueNums }));
+    .map((queues) => ({ name: queues.brokerName, writes: queues.writeQueueNums, isRecorded: data.isRecorded }));
   return { groups, down };
 }
 

@@ -99,11 +99,11 @@ def test_mistakes_are_named_and_refused(message: Message, declared: str) -> None
 def test_the_fields_of_a_request_are_those_of_the_protocol() -> None:
     queue = Queue("t", "broker-a", 3)
     messages = [prepare(Message(topic="t", body=b"%d" % n, flag=n), 99) for n in range(2)]
-    single = SendHeader.from_ext(send_fields(queue, messages[1:], "group", 1234))
+    single = SendHeader.from_ext(send_fields(queue, messages[1:], "group", 1234, "TBW102"))
     assert (single.topic, single.queue_id, single.broker_name, single.born_timestamp) == ("t", 3, "broker-a", 1234)
     assert (single.batch, single.flag, single.producer_group) == (False, 1, "group")
     assert "UNIQ_KEY" in parse(single.properties)
-    batch = SendHeader.from_ext(send_fields(queue, messages, "group", 1234))
+    batch = SendHeader.from_ext(send_fields(queue, messages, "group", 1234, "TBW102"))
     assert (batch.batch, parse(batch.properties)) == (True, {"WAIT": "true"})
     elements = iter_batch(batch_body(messages))
     assert [(element.body, element.flag) for element in elements] == [(b"0", 0), (b"1", 1)]

@@ -1,6 +1,8 @@
 """A topic is created, changed and deleted in all replica groups, and is never taken for missing while it is down."""
 
+from contextlib import asynccontextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,6 +12,7 @@ from tests.directory.site import GROUPS, OUTAGES, A, B, C, run, succeeded
 from trimq.admin.new_topic import new_topic
 from trimq.admin.session import ChangeFailed
 from trimq.errors import NoRoute
+from trimq.message.names import DEFAULT_TOPIC
 
 SETTLE_S = 15
 """How long a replica group that has returned may take to catch up."""
@@ -114,6 +117,55 @@ def test_no_use_spreads_a_topic_that_one_replica_group_has(outage, tmp_path):
     group = OUTAGES[outage].group or A
     _, _, after = run(lambda cluster: outcomes(cluster, tmp_path, OUTAGES[outage], USES, exists_in=[group]))
     assert not {way for way in USES if list(after[way]) != [group]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("how", "group"), [("kill", A), ("kill", C), ("freeze", C), ("partition", C)])
+def test_a_send_that_waits_for_a_replica_group_does_not_create_the_topic_there(how, group, tmp_path):
+    """The send is there before the replica group has read the directory, in which the topic has another kind."""
+    ways, keys = sorted(SENDERS.keys() - {"redrive"}), [f"key-{number}" for number in range(6)]
+
+    async def scenario(cluster):
+        sim, machines, created = cluster.sim, cluster.machines[group], trio.Event()
+        others = [each.ip for each in cluster.all_machines() if each not in machines] + [*sim.name_server_ips]
+
+        @asynccontextmanager
+        async def client_that_knows_all_addresses():
+            async with sim.client() as mq:
+                await mq.instance.routes.refresh(DEFAULT_TOPIC)
+                yield mq
+
+        async def use(way):
+            site = SimpleNamespace(client=client_that_knows_all_addresses, clients=sim.clients)
+            async with SENDERS[way](site, way, tmp_path) as send:
+                await created.wait()
+                done = await succeeded({key: partial(send, key, key) for key in keys})
+            assert done == set(keys) or way == "grpc", way
+
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            for way in ways:
+                nursery.start_soon(use, way)
+            await trio.sleep(1)
+            links = cluster.cut([each.ip for each in machines], others) if how == "partition" else []
+            for machine in machines:
+                if how == "kill":
+                    await machine.kill()
+                elif how == "freeze":
+                    machine.pause()
+            await trio.sleep(20)
+            for way in ways:  # a priority topic refuses gRPC's FIFO messages at once, and a compacted one at its queue
+                await mq.admin.create_topic(way, queues=3, priority=way != "grpc", compacted=way == "grpc")
+            created.set()
+            await trio.sleep(1)
+            cluster.heal(links)
+            for machine in machines:
+                machine.resume()
+                await machine.start()
+        await trio.sleep(SETTLE_S)
+        async with sim.client() as mq:
+            return {way for way in ways if not is_whole(await shares(mq, way))}
+
+    assert not run(scenario, replication="raft")
 
 
 @pytest.mark.slow

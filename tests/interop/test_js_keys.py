@@ -24,7 +24,10 @@ TOPICS = "plain", "strict", "compacted", "logical"
 PAGE = """
 const client = new Client([], gatewayOf, 1000), places = {};
 client.requestNameServer = async (_, ext) => ({ code: 0, ext: {}, body: utf8.encode(ext.keyMap && routes[ext.topic]) });
-client.call = async (_, __, ext) => ({ ext: { queueId: ext.e } });
+client.call = async (group, _, ext) => {
+  if ((ext.c === "%DIRECTORY%") !== (group === down)) throw new Error("wrong template");
+  return { ext: { queueId: ext.e } };
+};
 for (const topic in routes) {
   const sends = keys.map((orderKey) => client.send(topic, "", { orderKey }));
   places[topic] = await Promise.all(sends.map((send) => send.then((sent) => [sent.broker, sent.queue], () => null)));
@@ -53,8 +56,8 @@ async def routes_during(cluster, outage):
         return {name: (await mq.instance.namesrv.request(each)).body.decode() for name, each in requests.items()}
 
 
-def places_by_js(routes):
-    inputs = f"const routes = {json.dumps(routes)}, keys = {json.dumps(KEYS)};"
+def places_by_js(routes, down):
+    inputs = f"const routes = {json.dumps(routes)}, keys = {json.dumps(KEYS)}, down = {json.dumps(down)};"
     script = "\n".join([SOURCE.read_text(encoding="utf-8"), inputs, PAGE])
     found = json.loads(subprocess.check_output(["node", "--input-type=module"], input=script.encode()))
     return {topic: [place and tuple(place) for place in places] for topic, places in found.items()}
@@ -63,7 +66,7 @@ def places_by_js(routes):
 @pytest.mark.parametrize("name", OUTAGES)
 def test_keys_select_the_same_queues(name):
     outage = OUTAGES[name]
-    places = places_by_js(run(lambda cluster: routes_during(cluster, outage)))
+    places = places_by_js(run(lambda cluster: routes_during(cluster, outage)), outage.down)
     queues = [(group, number) for group in GROUPS for number in range(2)]
     running = [queue for queue in queues if queue[0] != outage.down]
     own = [pick_by_key(queues, key) for key in KEYS]

@@ -354,14 +354,16 @@ def batch_body(messages: Sequence[Outgoing]) -> bytes:
     return encode_batch([BatchElement(each.body, each.properties.encode(), each.message.flag) for each in messages])
 
 
-def send_fields(queue: Queue, messages: Sequence[Outgoing], producer_group: str, born_ms: int) -> dict[str, str]:
+def send_fields(
+    queue: Queue, messages: Sequence[Outgoing], producer_group: str, born_ms: int, template: str
+) -> dict[str, str]:
     """Return a send's header fields (SendMessageRequestHeaderV2), without the producer's sequence."""
     head = messages[0]
     batch = len(messages) > 1
     fields = {
         "a": producer_group,
         "b": queue.topic,
-        "c": "TBW102",
+        "c": template,
         "d": str(DEFAULT_TOPIC_QUEUES),
         "e": str(queue.id),
         "f": str(head.sys_flag),
@@ -388,9 +390,9 @@ def atomic_body(messages: Iterable[tuple[Queue, Outgoing]]) -> bytes:
     )
 
 
-def atomic_fields(group: str, producer_group: str, born_ms: int) -> dict[str, str]:
+def atomic_fields(group: str, producer_group: str, born_ms: int, template: str) -> dict[str, str]:
     """Return an atomic send's header fields, without the producer's sequence."""
-    return {"producerGroup": producer_group, "bornTimestamp": str(born_ms), "bname": group}
+    return {"producerGroup": producer_group, "bornTimestamp": str(born_ms), "bname": group, "defaultTopic": template}
 
 
 # Decoding

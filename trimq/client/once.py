@@ -167,6 +167,7 @@ class OnceSender:
                 key=head.idempotency_key or "",
                 placement=placement.checksum,
                 bodies=bodies,
+                default_topic=self._instance.routes.template_for([first, *queues]),
             )
             body = atomic_body(zip([first, *queues], outgoing, strict=True))
             try:

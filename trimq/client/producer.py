@@ -389,10 +389,12 @@ class Producer:
         self._in_flight.check_open()
         outgoing = prepare(message, self._compress_over, self._compression)
         queue = queue or await self._next_queue(message)
-        fields = send_fields(queue, [outgoing], self.group, self._instance.clock.wall_ms())
+        routes = self._instance.routes
+        fields = send_fields(
+            queue, [outgoing], self.group, self._instance.clock.wall_ms(), routes.template_for([queue])
+        )
         command = Command(code=RequestCode.SEND_MESSAGE_V2, ext=fields, body=outgoing.body)
         with anyio.CancelScope(deadline=deadline_for(self._instance.default_timeout)):
-            routes = self._instance.routes
             if not self._instance.targets(await routes.find_owner(queue)):
                 await self._partitioners.find(queue.topic)
             for addr in self._instance.targets(routes.owner(queue)):

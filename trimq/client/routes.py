@@ -743,6 +743,14 @@ class Routes:
         if before != route:
             self._notify(topic)
 
+    def template_for(self, queues: Iterable[Queue]) -> str:
+        """Return the template for a send to these queues. A topic that has been deleted may be created again."""
+        for queue in queues:
+            route = None if queue.topic in self._absent else self._routes.get(queue.topic)
+            if route is not None and (template := route.keys.template_for(queue.group)) != DEFAULT_TOPIC:
+                return template
+        return DEFAULT_TOPIC
+
     def has_left(self, queue: Queue) -> None:
         """Stop waiting for a queue that its replica group does not have, unless a name server lists that as down."""
         route = self._routes.get(queue.topic)

@@ -371,11 +371,14 @@ class Sender:
             self._one_by_one = before == 1
 
     def _command(self, request: SealedBatch, opaque: int, now_ms: int) -> Command:
-        messages = [slot.message for slot in request.slots]
+        messages, routes = [slot.message for slot in request.slots], self._instance.routes
         if request.atomic:
-            ext = atomic_fields(request.queue.group, self._producer_group, now_ms)
+            template = routes.template_for(slot.target or slot.queue for slot in request.slots)
+            ext = atomic_fields(request.queue.group, self._producer_group, now_ms, template)
         else:
-            ext = send_fields(request.queue, messages, self._producer_group, now_ms)
+            ext = send_fields(
+                request.queue, messages, self._producer_group, now_ms, routes.template_for([request.queue])
+            )
         if self._logical is not None:
             ext["generation"] = str(self._generation)
         if self.accumulator.sequenced and self._pid is not None:

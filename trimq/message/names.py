@@ -16,6 +16,7 @@ __all__ = [
     "ANONYMOUS",
     "DEFAULT_TOPIC",
     "DLQ_PREFIX",
+    "FROM_DIRECTORY",
     "GIVEN_UP_TOPIC",
     "HALF_TOPIC",
     "LOGICAL_GROUP",
@@ -75,6 +76,8 @@ RESULTS_SUFFIX: Final = "-results"
 """Ends the topic of a task's results, and the consumer group that reports its dead letters there."""
 DEFAULT_TOPIC: Final = "TBW102"
 """The template for topics that are auto-created by their first send."""
+FROM_DIRECTORY: Final = "%DIRECTORY%"
+"""In place of a send's template: the topic exists, so a replica group that lacks it is about to get it."""
 
 MAX_TOPIC_BYTES: Final = 127
 MAX_DERIVED_BYTES: Final = 255

@@ -564,7 +564,8 @@ class Relay:
     async def _request(self, group: str, batch: Batch, floor: int, more: dict[str, str], *, again: bool) -> Command:
         single = len(batch.rows) == 1
         messages = [prepare(row.message, COMPRESS_OVER if single else 1 << 62) for row in batch.rows]
-        ext = send_fields(batch.queue, messages, OUTBOX_GROUP, self._instance.clock.wall_ms())
+        template = self._instance.routes.template_for([batch.queue])
+        ext = send_fields(batch.queue, messages, OUTBOX_GROUP, self._instance.clock.wall_ms(), template)
         ext.update(more, pid=batch.pid, pe="0", ps=str(batch.first), pf=str(floor))
         if again:
             ext["again"] = "1"  # if the sequence is new to the broker, it looks up the ids

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from trimq.message.keys import KEYED_S, takes_keys
+from trimq.message.names import DEFAULT_TOPIC, FROM_DIRECTORY
 from trimq.wire.body.route import TopicRouteData
 
 __all__ = ["KeyMap"]
@@ -91,6 +92,15 @@ class KeyMap:
         """Return the map after an unlisted replica group has said that it does not have the topic."""
         shares = {name: count for name, count in self.shares.items() if name != group}
         return replace(self, shares=shares, awaited=self.awaited - {group}, unlisted=self.unlisted - {group})
+
+    def template_for(self, group: str) -> str:
+        """Return the template that a send to this replica group names.
+
+        One that is down may have missed the topic's creation, and a waiting send reaches it before the directory does.
+        """
+        return (
+            FROM_DIRECTORY if self.is_recorded and (group in self.awaited or group in self.vacated) else DEFAULT_TOPIC
+        )
 
     def queues(self) -> list[tuple[str, int]]:
         """Return the replica group and number of every queue, sorted."""

@@ -136,7 +136,7 @@ class OnceProcessor(Component):
         if (topic := self._admission.view.topic(message.topic)) is not None:
             return topic
         self._pipeline.validate(ONCE, message)
-        return self._admission.ensure_topic(message.topic)
+        return self._admission.ensure_topic(message.topic, default_topic=message.default_topic)
 
     def _store(
         self,
@@ -191,7 +191,7 @@ def _decode(request: TypedRequest[OnceHeader], reply: ReplyTo) -> list[PutMessag
     messages = [
         PutMessage(
             topic.encode(), queue, body, raw, flag, sys_flag, header.born_timestamp, host,
-            producer_group=header.producer_group,
+            default_topic=header.default_topic.encode(), producer_group=header.producer_group,
         )
         for topic, queue, sys_flag, flag, raw, body in rows
     ]  # fmt: skip

@@ -210,6 +210,7 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
     producer_group: str = ""
     born_timestamp: I64
     bname: str = ""
+    default_topic: str = "TBW102"
     pid: str = ""
     pe: I32 = -1
     ps: I64 = -1
@@ -232,6 +233,7 @@ class OnceHeader(Header, frozen=True, kw_only=True):
     """The checksum of the placement by which the key has selected the first message's queue."""
     bodies: str = ""
     """Their digest (`digest_of_bodies`) if any is compressed, because a broker does not decompress."""
+    default_topic: str = "TBW102"
     look_up: bool = False
     """Store nothing, and return the receipt of the message with the first one's id, if there is one."""
     pid: str = ""
