@@ -122,7 +122,7 @@ def automatic_topic(
     """Return what an application's topic would be if it were created automatically. Raises `Refused`."""
     elsewhere = shares_elsewhere(tables.rows, text)
     if default_topic == FROM_DIRECTORY.encode():
-        if not elsewhere and tables.rows.single(HEADER) is not None:
+        if not elsewhere:
             remark = f"this replica group has yet to get topic {text!r} from the directory: try again"
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
         default_topic = TEMPLATE_TOPIC

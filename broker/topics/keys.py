@@ -24,7 +24,7 @@ from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.errors import keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, STRICT_FLAG, pick_by_key, place_key, takes_keys
-from trimq.message.names import DEFAULT_TOPIC
+from trimq.message.names import DEFAULT_TOPIC, FROM_DIRECTORY
 from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.catalog import TOPIC
 from trimq.wire.body.route import TopicRouteData
@@ -227,7 +227,8 @@ class KeyRouter:
 
     def template_for(self, name: str, group: str) -> str:
         """Return the template that a send to the replica group from `choose` names."""
-        return (self._placements.get(name) or _Placement()).keys.template_for(group)
+        placement = self._placements.get(name) or _Placement()
+        return FROM_DIRECTORY if group in placement.keys.recorded_down else DEFAULT_TOPIC
 
     def _takes_keys(self, topic: Topic) -> bool:
         return takes_keys(topic.perm, route_flags(self._tables, topic))

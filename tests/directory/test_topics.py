@@ -8,9 +8,10 @@ import pytest
 import trio
 
 from tests.directory.senders import SENDERS
-from tests.directory.site import GROUPS, OUTAGES, A, B, C, run, succeeded
+from tests.directory.site import GROUPS, OUTAGES, A, B, C, Outage, run, succeeded
 from trimq.admin.new_topic import new_topic
 from trimq.admin.session import ChangeFailed
+from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import NoRoute
 from trimq.message.names import DEFAULT_TOPIC
 
@@ -166,6 +167,50 @@ def test_a_send_that_waits_for_a_replica_group_does_not_create_the_topic_there(h
             return {way for way in ways if not is_whole(await shares(mq, way))}
 
     assert not run(scenario, replication="raft")
+
+
+async def sends_to_a_topic_that_b_has_missed(cluster, mq):
+    await mq.send("old", "text")
+    await Outage(B, 20).begin(cluster)
+    await mq.admin.create_topic("t", queues=3, compacted=True)
+    return {key: partial(mq.send, "t", "text", keys=[key]) for key in "abcdef"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["the other group fails", "its disks are replaced"])
+def test_a_waiting_send_creates_no_topic_after_a_second_failure(then):
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(succeeded, await sends_to_a_topic_that_b_has_missed(cluster, mq))
+                await trio.sleep(1)
+                if then == "the other group fails":
+                    await Outage(A, 3).begin(cluster)
+                for machine in cluster.machines[B]:
+                    if then == "its disks are replaced":
+                        machine.disk.wipe()
+                    await machine.start()
+            await Outage(A).end(cluster)
+            await trio.sleep(SETTLE_S)
+            found = await shares(mq, "t")
+            assert set(found.values()) == {found[A]}
+
+    run(scenario, replication="raft", groups=(A, B))
+
+
+@pytest.mark.slow
+def test_a_send_creates_a_deleted_topic_again_although_its_last_route_has_a_group_that_is_down():
+    async def scenario(cluster):
+        async with cluster.sim.client() as mq, cluster.sim.client() as operator:
+            sends = await sends_to_a_topic_that_b_has_missed(cluster, mq)
+            waiting = {key: sends[key] for key in sends.keys() - await succeeded(sends)}
+            await Outage(B).end(cluster)
+            await operator.admin.delete_topic("t")
+            await trio.sleep(ROUTE_REFRESH_S)
+            assert waiting
+            assert await succeeded(waiting) == waiting.keys()
+
+    run(scenario, groups=(A, B))
 
 
 @pytest.mark.slow

@@ -45,7 +45,7 @@ from trimq.errors import (
     topic_may_be_down,
 )
 from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import FROM_DIRECTORY, LOGICAL_GROUP
 from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.client import SCHEMES, RemotingClient
 from trimq.remoting.server_list import ServerList
@@ -709,9 +709,20 @@ class Routes:
             query.ended.set()
         if route is not None:
             self._learn(topic, route)
-        elif topic in self._wanted:
-            self._absent.add(topic)
+        else:
+            if topic in self._wanted:
+                self._absent.add(topic)
+            await self._note_deletion(topic)
         return self._routes.get(topic)
+
+    async def _note_deletion(self, topic: str) -> None:
+        """Let sends create a topic without a route again, unless it has none because its replica groups are down."""
+        last = self._routes.get(topic)
+        if last is None or not last.keys.recorded_down:
+            return
+        is_deleted = await self._namesrv.is_deleted(topic, (each.name for each in last.groups))
+        if is_deleted and self._routes.get(topic) is last:
+            self._routes[topic] = replace(last, keys=replace(last.keys, is_recorded=False))
 
     async def lists(self, queue: Queue) -> bool:
         """Query whether the topic's current route lists this queue. Raises `NoRoute`."""
@@ -744,11 +755,10 @@ class Routes:
             self._notify(topic)
 
     def template_for(self, queues: Iterable[Queue]) -> str:
-        """Return the template for a send to these queues. A topic that has been deleted may be created again."""
+        """Return the template that a send to these queues names."""
         for queue in queues:
-            route = None if queue.topic in self._absent else self._routes.get(queue.topic)
-            if route is not None and (template := route.keys.template_for(queue.group)) != DEFAULT_TOPIC:
-                return template
+            if (route := self._routes.get(queue.topic)) is not None and queue.group in route.keys.recorded_down:
+                return FROM_DIRECTORY
         return DEFAULT_TOPIC
 
     def has_left(self, queue: Queue) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from trimq.message.keys import KEYED_S, takes_keys
-from trimq.message.names import DEFAULT_TOPIC, FROM_DIRECTORY
 from trimq.wire.body.route import TopicRouteData
 
 __all__ = ["KeyMap"]
@@ -93,14 +92,13 @@ class KeyMap:
         shares = {name: count for name, count in self.shares.items() if name != group}
         return replace(self, shares=shares, awaited=self.awaited - {group}, unlisted=self.unlisted - {group})
 
-    def template_for(self, group: str) -> str:
-        """Return the template that a send to this replica group names.
+    @property
+    def recorded_down(self) -> frozenset[str]:
+        """The replica groups that are down, and to which the directory gives the topic.
 
-        One that is down may have missed the topic's creation, and a waiting send reaches it before the directory does.
+        One may have missed its creation, and a waiting send reaches it first. So that send names `FROM_DIRECTORY`.
         """
-        return (
-            FROM_DIRECTORY if self.is_recorded and (group in self.awaited or group in self.vacated) else DEFAULT_TOPIC
-        )
+        return self.awaited | self.vacated if self.is_recorded else frozenset()
 
     def queues(self) -> list[tuple[str, int]]:
         """Return the replica group and number of every queue, sorted."""
