@@ -183,7 +183,7 @@ def test_a_waiting_send_creates_no_topic_after_a_second_failure(then):
         async with cluster.sim.client() as mq:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(succeeded, await sends_to_a_topic_that_b_has_missed(cluster, mq))
-                await trio.sleep(1)
+                await trio.sleep(0.1)
                 if then == "the other group fails":
                     await Outage(A, 3).begin(cluster)
                 for machine in cluster.machines[B]:
