@@ -61,7 +61,6 @@ from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.outages import through_outage
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
-from trimq.client.routes import DEFAULT_TOPIC
 from trimq.client.signals import stopping_at_signals
 from trimq.client.time_limit import until_given_up
 from trimq.client.timing import open_background
@@ -70,7 +69,7 @@ from trimq.errors import BadRequest, TrimqError
 from trimq.escape import escape
 from trimq.logs import library_log
 from trimq.message.allocation import AllocationStrategy
-from trimq.message.names import DLQ_PREFIX, check_topic
+from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX, check_topic
 from trimq.message.retry import RetryPolicy
 from trimq.outbox.database import Connection
 from trimq.outbox.relay import Relay, running_relay

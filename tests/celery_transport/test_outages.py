@@ -17,7 +17,7 @@ from broker.store.fs_memory import MemoryDisk
 from tests.celery_transport.support import make_app, until
 from trimq import blocking, connect
 from trimq.celery.outages import PATIENCE_S, Outages
-from trimq.client.routes import DEFAULT_TOPIC
+from trimq.message.names import DEFAULT_TOPIC
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.standalone import SEGMENT_BYTES, BrokerThread, ServerThread
 

@@ -13,7 +13,8 @@ from trimq.client.holds import Holds
 from trimq.client.model import Tag
 from trimq.client.options import PushOptions
 from trimq.client.queue_source import QueueSource
-from trimq.client.routes import Route, Routes
+from trimq.client.route_cache import Routes
+from trimq.client.routes import Route
 from trimq.client.timing import map_concurrently
 from trimq.errors import NoRoute
 

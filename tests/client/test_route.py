@@ -7,9 +7,11 @@ import random
 import pytest
 
 from trimq.client.model import Queue
-from trimq.client.routes import GroupView, Route, interleave, pick_by_key, read_route, split_addresses
+from trimq.client.name_servers import split_addresses
+from trimq.client.routes import GroupView, Route, interleave, read_route
 from trimq.client.timing import Backoff
 from trimq.errors import NoRoute
+from trimq.message.keys import pick_by_key
 from trimq.wire.body.route import TopicRouteData
 
 RESPONSE = b"""{"brokerDatas":[{"brokerAddrs":{"0":"b0:1","1":"b1:1"},"brokerName":"b","cluster":"C"},

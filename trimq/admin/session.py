@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import anyio
 
-from trimq.client.routes import COMPARE_PAUSE_S, COMPARE_TIMEOUT_S
+from trimq.client.name_servers import COMPARE_PAUSE_S, COMPARE_TIMEOUT_S
 from trimq.client.timing import map_concurrently
 from trimq.errors import (
     BrokerError,

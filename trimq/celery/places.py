@@ -17,9 +17,8 @@ from trimq.celery.topics import TopicMissing, Topics
 from trimq.client.connection import Instance
 from trimq.client.pop_api import PopApi
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import DEFAULT_TOPIC
 from trimq.errors import BadName, BrokerError, Denied, Disconnected, TrimqError
-from trimq.message.names import check_topic
+from trimq.message.names import DEFAULT_TOPIC, check_topic
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 

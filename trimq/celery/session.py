@@ -31,9 +31,9 @@ from trimq.client.producer import Producer
 from trimq.client.pull_consumer import PullConsumer
 from trimq.client.push_consumer import describe
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import DEFAULT_TOPIC
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.message.keys import pick_by_key
+from trimq.message.names import DEFAULT_TOPIC
 from trimq.runtime import Runtime
 from trimq.wire.body.heartbeat import ConsumerData
 

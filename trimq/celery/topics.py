@@ -12,8 +12,9 @@ from trimq.celery.outages import Outages
 from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import DEFAULT_TOPIC, Route
+from trimq.client.routes import Route
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
+from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command

@@ -11,8 +11,9 @@ from trimq.client.connection import Instance
 from trimq.client.model import Message, Queue
 from trimq.client.partitioner import ROUTE_WAIT_S, Partitioners
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import Routes, pick_by_key
+from trimq.client.route_cache import Routes
 from trimq.errors import BadRequest, TrimqError
+from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 
 __all__ = ["MOVE_PAUSE_S", "place_atomic", "refresh_routes", "renew_stale_routes"]

@@ -26,13 +26,13 @@ from trimq.client.connection import Instance, open_instance
 from trimq.client.lite_consumer import LiteConsumer, open_lite_consumer
 from trimq.client.mistakes import AsyncBlock, explains_missing_body
 from trimq.client.model import Message, MessageFields, Receipt
+from trimq.client.name_servers import split_addresses
 from trimq.client.options import LiteOptions, PopOptions, ProducerOptions, PullOptions, PushOptions, takes
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.producer import Producer, open_producer
 from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
 from trimq.client.push_consumer import PushConsumer, open_push_consumer
 from trimq.client.request_reply import PendingReplies, Reply
-from trimq.client.routes import split_addresses
 from trimq.client.runner import Isolation
 from trimq.client.table import Table, open_table
 from trimq.client.timing import interrupt_in

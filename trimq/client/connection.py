@@ -34,7 +34,9 @@ from msgspec.structs import replace
 
 from trimq.client.filter_conflicts import LOST_MESSAGES, SHARED_JOBS, ConflictReport, Conflicts
 from trimq.client.model import Queue
-from trimq.client.routes import GroupView, NameServers, Routes, split_addresses
+from trimq.client.name_servers import NameServers, split_addresses
+from trimq.client.route_cache import Routes
+from trimq.client.routes import GroupView
 from trimq.client.runner import Isolation
 from trimq.client.timing import Backoff, EventLoop, deadline_for, open_background
 from trimq.client.tracing import Tracer

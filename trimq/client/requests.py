@@ -22,11 +22,11 @@ from trimq.client.mistakes import similar_topic
 from trimq.client.model import Filter, Position, Queue, Received, Sql, Start, Timed, from_ms, to_ms
 from trimq.client.options import ProducerOptions
 from trimq.client.outages import through_outage
-from trimq.client.routes import DEFAULT_TOPIC, GroupRoute, Route
+from trimq.client.routes import GroupRoute, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.message.names import ANONYMOUS, DLQ_PREFIX, retry_topic
+from trimq.message.names import ANONYMOUS, DEFAULT_TOPIC, DLQ_PREFIX, retry_topic
 from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.message.pop import (
     Handle,
