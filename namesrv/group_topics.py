@@ -27,6 +27,8 @@ class TopicQueues:
     """The queue mapping, if the topic has logical queues."""
     key_map: tuple[tuple[str, int], ...] = ()
     """By this replica group's copy of the directory: all that have the topic, each with its queues that take keys."""
+    spreads_by_sends: bool = False
+    """Whether a send has created the topic and the directory lacks it yet, so that sends create it in the others."""
 
 
 @lru_cache(maxsize=1_024)

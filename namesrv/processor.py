@@ -167,6 +167,8 @@ class TopicHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the version of the broker's topic table that includes this change."""
     key_map: str = ""
     """trimq extension: `TopicConfig.keyMap`, as JSON."""
+    spreads_by_sends: bool = False
+    """trimq extension: `TopicConfig.spreadsBySends`."""
 
 
 def _group(group: BrokerGroup) -> BrokerData:
@@ -207,10 +209,12 @@ def route(
 def _with_down_groups(data: TopicRouteData, table: RouteTable, topic: str, now: float) -> TopicRouteData:
     if any(each.brokerName == LOGICAL_GROUP for each in data.queueDatas):
         return data  # `_as_plain` has listed all its queues
-    missing = _missing_queues(table, topic, now)
+    missing, running = _missing_queues(table, topic, now), table.route(topic)
+    is_given = running is not None and any(each.key_map and not each.spreads_by_sends for _, each in running.queues)
     return structs.replace(
         data,
         downGroups=[group.name for group in table.missing(topic)] or UNSET,
+        fromDirectory=bool(missing and is_given) or UNSET,
         missingQueues=[each for each in missing if each.waitMs] or UNSET,
         vacatedQueues=[each for each in missing if not each.waitMs] or UNSET,
     )
@@ -351,6 +355,7 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
             config.topicSysFlag,
             mappings.get(name),
             _key_map(config.keyMap or {}),
+            config.spreadsBySends is True,
         )
         for name, config in table.topicConfigTable.items()
     }
@@ -381,14 +386,19 @@ def read_data_version(body: bytes) -> DataVersion:
     return DataVersion.from_json(body) if body.strip() else DataVersion()
 
 
-def read_topic_queues(body: bytes, key_map: str = "") -> list[tuple[str, TopicQueues]]:
+def read_topic_queues(header: TopicHeader, body: bytes) -> list[tuple[str, TopicQueues]]:
     """Decode the body of REGISTER_TOPIC_IN_NAMESRV. Raises `ProtocolError`."""
-    keys = _key_map(decode_body(key_map.encode(), dict[str, int])) if key_map else ()
+    keys = _key_map(decode_body(header.key_map.encode(), dict[str, int])) if header.key_map else ()
     return [
         (
             each.brokerName,
             TopicQueues(
-                max(0, each.readQueueNums), max(0, each.writeQueueNums), each.perm, each.topicSysFlag, None, keys
+                max(0, each.readQueueNums),
+                max(0, each.writeQueueNums),
+                each.perm,
+                each.topicSysFlag,
+                key_map=keys,
+                spreads_by_sends=header.spreads_by_sends,
             ),
         )
         for each in TopicRouteData.from_json(body).queueDatas
@@ -714,7 +724,7 @@ class Processor:
     def register_topic(self, request: NamesrvRequest) -> bytes:
         """Handle code 217, which is accepted from a local operator and from the leader that hosts the topic."""
         header = TopicHeader.from_ext(request.command.ext)
-        queues = read_topic_queues(request.command.body, header.key_map)
+        queues = read_topic_queues(header, request.command.body)
         led = [name for name, _ in queues if self.table.leads_through(name, request.conn_id)]
         if len(led) < len(queues) and not self._may_change(request):
             return self._refuse_remote(request)

@@ -646,6 +646,8 @@ class Registration(Component):
         ext = {"topic": name, "dataVersion": version.to_json().decode()}
         if shown is not None and shown.keyMap:
             ext["keyMap"] = encode_body(shown.keyMap).decode()
+            if shown.spreadsBySends:
+                ext["spreadsBySends"] = "true"
         return Command(
             code=RequestCode.REGISTER_TOPIC_IN_NAMESRV,
             ext=ext,

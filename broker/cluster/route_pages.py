@@ -14,8 +14,8 @@ from broker.config import BrokerConfig
 from broker.log.metadata_ops import TEMPLATE_TOPIC
 from broker.metadata.ops import TopicPut
 from broker.metadata.state import GroupState
-from broker.metadata.topics import topic_of
-from broker.topics.keys import key_map, route_flags
+from broker.metadata.topics import Origin, topic_of
+from broker.topics.keys import key_map, route_flags, unrecorded_origin
 from broker.topics.mapping_forms import mapping_info
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.permissions import PERM_INHERIT
@@ -82,11 +82,13 @@ class AdvertisedTopics:
         if info is None:
             return None
         perm = info.perm & (self._config.permission | PERM_INHERIT)
-        flags, keys = (
-            route_flags(self._state.tables, info),
-            UNSET if self._is_copy else key_map(self._state, info) or UNSET,
+        return structs.replace(
+            topic_config(info),
+            perm=perm,
+            topicSysFlag=route_flags(self._state.tables, info),
+            keyMap=UNSET if self._is_copy else key_map(self._state, info) or UNSET,
+            spreadsBySends=unrecorded_origin(self._state, info) == Origin.SEND or UNSET,
         )
-        return structs.replace(topic_config(info), perm=perm, topicSysFlag=flags, keyMap=keys)
 
     def table(self) -> Iterator[RoutePage]:
         """Yield the whole table, in at least one page. Each is read only when the one before it has been used."""

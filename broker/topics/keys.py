@@ -21,7 +21,7 @@ from broker.metadata.ops import Op
 from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC, PAUSED_UNTIL
 from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
-from broker.metadata.topics import LogicalTopic, Topic
+from broker.metadata.topics import LogicalTopic, Origin, Topic
 from trimq.errors import keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, OLD_KEYS_FLAG, STRICT_FLAG, pick_by_key, place_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC, FROM_DIRECTORY
@@ -39,6 +39,7 @@ __all__ = [
     "mark_old_topics",
     "may_adopt_key_rule",
     "route_flags",
+    "unrecorded_origin",
 ]
 
 REFRESH_S: Final = 1.0
@@ -90,15 +91,24 @@ def route_flags(tables: Tables, topic: Topic) -> int:
 
 def key_map(state: GroupState, topic: Topic) -> dict[str, int]:
     """Return the directory's key map. For a topic that the home has yet to record, it is what that will be."""
-    rows = state.rows
-    if topic.renumbers or (header := rows.single(HEADER)) is None:
+    if topic.renumbers or (header := state.rows.single(HEADER)) is None:
         return {}
-    members, record = header.members, rows.get(RECORDS, (TOPIC, topic.name))
-    shares = record.shares if record is not None else {}
-    if len(shares) <= 1 and (origin := state.topics.spreading.get(topic.name)):
+    members, shares = header.members, _recorded_shares(state, topic)
+    if origin := unrecorded_origin(state, topic):
         own = Share(topic.read_queues, topic.write_queues, topic.perm, attributes=topic.attributes)
         shares = first_shares(own, origin, members)
     return {group: share.key_queues(members.get(group, Member())) for group, share in sorted(shares.items())}
+
+
+def unrecorded_origin(state: GroupState, topic: Topic) -> Origin | None:
+    """Return what has created a topic that the home has yet to give to the other replica groups."""
+    origin = state.topics.spreading.get(topic.name)
+    return origin if origin and len(_recorded_shares(state, topic)) <= 1 else None
+
+
+def _recorded_shares(state: GroupState, topic: Topic) -> dict[str, Share]:
+    record = state.rows.get(RECORDS, (TOPIC, topic.name))
+    return record.shares if record is not None else {}
 
 
 def implied_key(topic: Topic | None, keys: Sequence[str]) -> str | None:
@@ -228,7 +238,7 @@ class KeyRouter:
     def template_for(self, name: str, group: str) -> str:
         """Return the template that a send to the replica group from `choose` names."""
         placement = self._placements.get(name) or _Placement()
-        return FROM_DIRECTORY if group in placement.keys.recorded_down else DEFAULT_TOPIC
+        return FROM_DIRECTORY if group in placement.keys.from_directory else DEFAULT_TOPIC
 
     def _takes_keys(self, topic: Topic) -> bool:
         return takes_keys(topic.perm, route_flags(self._tables, topic))

@@ -343,7 +343,7 @@ class Client {
   }
 
   async #sendTo(queue, topic, pairs, bytes, { isNewId, until }) {
-    const template = queue.group.isRecorded ? FROM_DIRECTORY : TEMPLATE_TOPIC;
+    const template = queue.group.fromDirectory ? FROM_DIRECTORY : TEMPLATE_TOPIC;
     const ext = {
       a: "BROWSER_PRODUCER", b: topic, c: template, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
@@ -414,7 +414,7 @@ class Client {
     // Leader hints use the registered address, but the route may advertise a different one to this network.
     this.advertised = new Map(response.ext.advertised?.split(";").map((pair) => pair.split("=")));
     if (response.code === ResponseCode.TOPIC_NOT_EXIST) {
-      for (const group of known?.down ?? []) group.isRecorded = false;
+      for (const group of known?.down ?? []) group.fromDirectory = false;
       return known?.groups ?? null;
     }
     if (response.code !== ResponseCode.OK) throw new TrimqError(response.remark, response.code);
@@ -810,7 +810,7 @@ function readRoute(data) {
     .sort(byName);
   const down = [...(data.missingQueues ?? []), ...(data.vacatedQueues ?? [])]
     .filter((queues) => !brokers.has(queues.brokerName))
-    .map((queues) => ({ name: queues.brokerName, writes: queues.writeQueueNums, isRecorded: data.isRecorded }));
+    .map((queues) => ({ name: queues.brokerName, writes: queues.writeQueueNums, fromDirectory: data.fromDirectory }));
   return { groups, down };
 }
 

@@ -13,7 +13,10 @@ from trimq.admin.new_topic import new_topic
 from trimq.admin.session import ChangeFailed
 from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import NoRoute
+from trimq.message.keys import pick_by_key
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
 
 SETTLE_S = 15
 """How long a replica group that has returned may take to catch up."""
@@ -167,6 +170,40 @@ def test_a_send_that_waits_for_a_replica_group_does_not_create_the_topic_there(h
             return {way for way in ways if not is_whole(await shares(mq, way))}
 
     assert not run(scenario, replication="raft")
+
+
+async def send_as_rocketmq_does(mq, group, topic):
+    """A first send goes to one replica group of the template's route, without a request to create the topic."""
+    leader = (await mq.instance.routes.route(DEFAULT_TOPIC)).group(group).leader
+    ext = {"a": "producer", "b": topic, "c": DEFAULT_TOPIC, "d": "4", "e": "0", "f": "0", "g": "1", "h": "0"}
+    response = await mq.instance.remoting.invoke(leader, Command(code=RequestCode.SEND_MESSAGE_V2, ext=ext, body=b"x"))
+    assert response.code == ResponseCode.SUCCESS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts_name_servers", [False, True])
+def test_sends_spread_a_topic_that_a_send_has_created_while_the_home_is_down(restarts_name_servers, tmp_path):
+    """The directory cannot give it to the other running replica group, so that must not wait for the directory."""
+    ways = sorted(SENDERS.keys() - {"redrive", "idempotent_send", "outbox"})  # these wait for the topic to spread
+    keys = [key for key in "abcdefghijkl" if pick_by_key([group for group in GROUPS for _ in range(4)], key) != A]
+
+    async def scenario(cluster):
+        await Outage(A, 100).begin(cluster)
+        async with cluster.sim.client() as mq:
+            for way in ways:
+                await send_as_rocketmq_does(mq, B, way)
+        for number in range(len(cluster.sim.name_server_ips) * restarts_name_servers):
+            await cluster.sim.restart_name_server(number)
+        await trio.sleep(SETTLE_S * restarts_name_servers + 1)
+        for way in ways:
+            async with SENDERS[way](cluster.sim, way, tmp_path) as send:
+                assert await succeeded({key: partial(send, key, key) for key in keys}) == set(keys), way
+        await Outage(A).end(cluster)
+        await trio.sleep(SETTLE_S)
+        async with cluster.sim.client() as mq:
+            assert not {way for way in ways if not is_whole(await shares(mq, way))}
+
+    run(scenario)
 
 
 async def sends_to_a_topic_that_b_has_missed(cluster, mq):

@@ -230,11 +230,11 @@ class Routes:
     async def _note_deletion(self, topic: str) -> None:
         """Let sends create a topic without a route again, unless it has none because its replica groups are down."""
         last = self._routes.get(topic)
-        if last is None or not last.keys.recorded_down:
+        if last is None or not last.keys.from_directory:
             return
         is_deleted = await self._namesrv.is_deleted(topic, (each.name for each in last.groups))
         if is_deleted and self._routes.get(topic) is last:
-            self._routes[topic] = replace(last, keys=replace(last.keys, is_recorded=False))
+            self._routes[topic] = replace(last, keys=replace(last.keys, from_directory=frozenset()))
 
     async def lists(self, queue: Queue) -> bool:
         """Query whether the topic's current route lists this queue. Raises `NoRoute`."""
@@ -269,7 +269,7 @@ class Routes:
     def template_for(self, queues: Iterable[Queue]) -> str:
         """Return the template that a send to these queues names."""
         for queue in queues:
-            if (route := self._routes.get(queue.topic)) is not None and queue.group in route.keys.recorded_down:
+            if (route := self._routes.get(queue.topic)) is not None and queue.group in route.keys.from_directory:
                 return FROM_DIRECTORY
         return DEFAULT_TOPIC
 

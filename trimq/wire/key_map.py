@@ -31,6 +31,11 @@ class KeyMap:
     """Whether the name server names every group that has just gone down. One that it omits lacks the topic."""
     is_recorded: bool = field(default=False, compare=False)
     """Whether the directory has named the replica groups. Otherwise a new topic may still appear in further ones."""
+    from_directory: frozenset[str] = field(default=frozenset(), compare=False)
+    """The awaited and vacated groups that get the topic from the directory if they have missed its creation.
+
+    A waiting send can reach one first, so it names the template `FROM_DIRECTORY`.
+    """
     deadlines: Mapping[str, float] = field(default_factory=dict, compare=False)
     """For each group that is down, the time until which its keys wait."""
 
@@ -54,6 +59,7 @@ class KeyMap:
             unknown=tuple(each.brokerName for each in down if not each.writeQueueNums),
             lists_down=route.listsDown is True or route.isRecorded is True,
             is_recorded=route.isRecorded is True,
+            from_directory=frozenset(each.brokerName for each in known if route.fromDirectory),
             deadlines={each.brokerName: now + each.waitMs / 1000 for each in down},
         )
 
@@ -84,6 +90,7 @@ class KeyMap:
             unlisted=frozenset(kept).difference(self.unknown),
             lists_down=self.lists_down,
             is_recorded=self.is_recorded,
+            from_directory=self.from_directory,
             deadlines={group: at for group, at in deadlines.items() if group in kept or group in self.shares},
         )
 
@@ -91,14 +98,6 @@ class KeyMap:
         """Return the map after an unlisted replica group has said that it does not have the topic."""
         shares = {name: count for name, count in self.shares.items() if name != group}
         return replace(self, shares=shares, awaited=self.awaited - {group}, unlisted=self.unlisted - {group})
-
-    @property
-    def recorded_down(self) -> frozenset[str]:
-        """The replica groups that are down, and to which the directory gives the topic.
-
-        One may have missed its creation, and a waiting send reaches it first. So that send names `FROM_DIRECTORY`.
-        """
-        return self.awaited | self.vacated if self.is_recorded else frozenset()
 
     def queues(self) -> list[tuple[str, int]]:
         """Return the replica group and number of every queue, sorted."""

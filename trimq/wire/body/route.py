@@ -107,6 +107,8 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
     downGroups: Optional[list[str]] = UNSET
     """A trimq extension: the replica groups that are down and may have the topic."""
     filterServerTable: dict[str, list[str]] = {}
+    fromDirectory: Optional[bool] = UNSET
+    """A trimq extension: the replica groups with missing queues get the topic from the directory, not from a send."""
     isRecorded: Optional[bool] = UNSET
     """A trimq extension: the directory has named the topic's replica groups, so none is still to appear."""
     listsDown: Optional[bool] = UNSET

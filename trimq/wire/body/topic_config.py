@@ -53,6 +53,8 @@ class TopicConfig(Body, frozen=True, kw_only=True):
     perm: I32 = 6
     """Bits: 1 inherit, 2 write, 4 read."""
     readQueueNums: I32 = 16
+    spreadsBySends: Optional[bool] = UNSET
+    """A trimq extension, in a registration: a send has created the topic, and the home has yet to record it."""
     topicFilterType: str = "SINGLE_TAG"
     topicName: str
     topicSysFlag: I32 = 0
