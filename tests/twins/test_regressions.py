@@ -219,6 +219,18 @@ EXAMPLES = {
         ),
         seed=75265,
     ),
+    "a reconnection after a promotion sends the group back": program(
+        Layout("sync"),
+        Service("push", concurrency=2),
+        Send(count=3, takes_s=60, keys=1),
+        Wait(),
+        Promote(),
+        Wait(25),
+        Send(count=8, keys=1),
+        Wait(3),
+        ResetConnections(times=3, apart_s=1),
+        Wait(8),
+    ),
 }
 
 

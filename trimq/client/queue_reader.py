@@ -345,12 +345,23 @@ class Reader:
             raise NoRoute(f"the recreated topic has no queue {self.queue}")
         self._recreated = False
 
+    async def _pull(self, address: str, *, count: int, hold_s: float) -> Pulled:
+        return await self._api.pull(
+            address,
+            self._consumer_group,
+            self.queue,
+            self.position,
+            self._wanted,
+            count=count,
+            hold_s=hold_s,
+            uid=self.uid or 0,
+            epoch=self.epoch,
+        )
+
     async def _probe(self) -> None:
         """Raise `TrimqError` if the broker refuses a pull. Its messages are dropped: there may be no capacity."""
-        address, offset, uid = self._address(), self.position, self.uid or 0
-        pulled = await self._api.pull(
-            address, self._consumer_group, self.queue, offset, self._wanted, count=1, hold_s=0, uid=uid
-        )
+        address, offset = self._address(), self.position
+        pulled = await self._pull(address, count=1, hold_s=0)
         await anyio.lowlevel.checkpoint_if_cancelled()  # another notice may have arrived together with the response
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED and self._is_other_topic(pulled):
             self._take(pulled, offset)
@@ -368,17 +379,7 @@ class Reader:
         # The first pull is not a long poll, so that the uid is known before the topic can be deleted during one.
         hold_s = 0 if self.uid is None else HOLD_S
         address, self._moved_by = self._moved_by or self._address(), None
-        pulled = await self._api.pull(
-            address,
-            self._consumer_group,
-            self.queue,
-            offset,
-            self._wanted,
-            count=count,
-            hold_s=hold_s,
-            uid=self.uid or 0,
-            epoch=self.epoch,
-        )
+        pulled = await self._pull(address, count=count, hold_s=hold_s)
         self.last_pull_ms = self._instance.clock.wall_ms()
         self.last_pull_s = anyio.current_time() - began
         if pulled.is_reset and self._check_hold is not None and await self._check_hold():
