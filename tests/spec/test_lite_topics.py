@@ -377,3 +377,16 @@ async def test_doctor_reports_a_binding_to_which_a_replica_group_did_not_object_
     for group in "retried", "mixed", "twice":
         await mq.admin.delete_group(group)
     assert await splits() == {}
+
+
+@simulated()
+async def test_a_message_that_is_purged_behind_another_is_gone_like_any_purged_job(cluster, mq):
+    _, second = await send(mq, "a1", "a2")
+    async with mq.lite("chat", group="gateway", lite_topics="*") as consumer:
+        (first,) = await consumer.receive(wait=1)
+        await mq.admin.purge_topic("chat")
+        await first.ack()
+        assert await drain(consumer) == []
+        await trio.sleep(15)
+    status = await mq.admin.job("chat", second.id, group="gateway")
+    assert (status.state, status.reason, status.body) == ("gone", "purged", None)

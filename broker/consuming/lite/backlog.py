@@ -294,9 +294,11 @@ class LiteBacklog:
     def finish(self, key: int, offsets: Iterable[int]) -> None:
         """End the leases of messages that will not be delivered."""
         offsets = list(offsets)  # a subqueue's own offsets change meanwhile
+        queue = self._queues.find(key)
+        first = 0 if queue is None else queue.bounds()[0]
         for at in range(0, len(offsets), OPS_MAX):
             change = Change()
-            self._cursors.at(self.gid, key).drop(change, offsets[at : at + OPS_MAX], 0)
+            self._cursors.at(self.gid, key).drop(change, offsets[at : at + OPS_MAX], first)
             self._cursors.write(change)
 
     def _enqueue(self, key: int, names_by_offset: Mapping[int, str], following: int) -> None:
