@@ -5,12 +5,14 @@ import copy
 import pytest
 import trio
 
+from broker.consuming.position import lost_tail
 from broker.consuming.push.pull import PullProcessor
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Received
+from trimq import Client, Received
 from trimq.sim import SimSettings, Simulation, run_simulation
 
 ADMIN = {"admin_allow": ("10.0.2.1",)}
+PAIR = SimSettings(nodes=2, beat_ms=500, election_ms=2_000, broker=ADMIN)
 
 
 def recording(sim: Simulation) -> tuple[Workers, list[str]]:
@@ -76,3 +78,81 @@ def test_from_a_slave_after_a_purge(monkeypatch: pytest.MonkeyPatch, level: int)
         await workers.stop()
 
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=2, broker={**ADMIN, "max_feature_level": level}))
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize("ends", ["stop", "kill"])
+def test_when_it_reaches_its_prefetched_lost_messages_long_after_a_promotion(
+    monkeypatch: pytest.MonkeyPatch, reconnects: bool, ends: str
+) -> None:
+    """Its buffer is full, so it pulls nothing until the master has stopped guarding the queue."""
+    monkeypatch.setattr(lost_tail, "RETURN_S", 20.0)
+
+    async def scenario(sim: Simulation) -> None:
+        got, takes_s = list[str](), 10
+
+        async def handle(worker: Worker, message: Received) -> None:
+            await trio.sleep(takes_s)
+            got.append(message.text)
+
+        workers = Workers(sim, handle, concurrency=1)
+        async with sim.client() as mq:
+            worker, new = await lose_a_tail(sim, mq, workers, reconnects=reconnects)
+            await trio.sleep(110)
+            await getattr(worker, ends)()
+            takes_s = 0
+            worker = await workers.start()
+            assert await sim.until(lambda: set(new) <= set(got), 70)
+            await worker.stop()
+
+    run_simulation(scenario, seed=1, settings=PAIR)
+
+
+def test_when_it_stops_while_its_first_lost_message_runs() -> None:
+    """The message would be lent, and then reported as finished."""
+
+    async def scenario(sim: Simulation) -> None:
+        got, is_running = list[str](), trio.Event()
+
+        async def handle(worker: Worker, message: Received) -> None:
+            if worker.number == 1:
+                if message.text == "lost 0":
+                    is_running.set()
+                await trio.sleep(10)
+            got.append(message.text)
+
+        workers = Workers(sim, handle, concurrency=1)
+        async with sim.client() as mq:
+            worker, new = await lose_a_tail(sim, mq, workers, reconnects=False)
+            await is_running.wait()
+            worker.consumer.stop()
+            await worker.ended.wait()
+            worker = await workers.start()
+            assert await sim.until(lambda: set(new) <= set(got), 70)
+            await worker.stop()
+
+    run_simulation(scenario, seed=1, settings=PAIR)
+
+
+async def lose_a_tail(sim: Simulation, mq: Client, workers: Workers, *, reconnects: bool) -> tuple[Worker, list[str]]:
+    """Let a worker prefetch six messages that survive a promotion, and more that do not. Return their successors."""
+    await mq.admin.create_topic("t", queues=1)
+    await mq.admin.set_strategy("broker-a", "async")
+    await trio.sleep(3)
+    worker, master = await workers.start(), sim.leader("broker-a")
+    (slave,) = (node for node in sim.nodes if node is not master)
+    await fill(mq, range(6))
+    await trio.sleep(1)
+    sim.net.partition(master.ip, slave.ip)
+    await fill(mq, (f"lost {number}" for number in range(600)))
+    await trio.sleep(2)
+    if reconnects:
+        sim.net.partition(worker.host, slave.ip)
+    await master.kill()
+    await trio.sleep(3)
+    await mq.admin.promote_master("broker-a", slave.name, force=True)
+    await trio.sleep(2)
+    new = [f"new {number}" for number in range(600)]
+    await fill(mq, new)
+    sim.net.heal()
+    return worker, new

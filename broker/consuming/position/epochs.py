@@ -99,10 +99,13 @@ class Epochs:
     def _is_own(self, stamp: str) -> bool:
         return stamp.startswith(f"{self._store.log.lineage:x}:")
 
-    async def has_survived(self, epoch: int, queue: Queue, offset: int) -> bool:
-        """Return whether the messages before an offset are still those of that epoch. Raises like `end_of`."""
+    async def has_survived(self, epoch: int, queue: Queue, offset: int) -> bool | None:
+        """Return whether the messages before an offset are still those of that epoch. Raises like `end_of`.
+
+        It is not known for an epoch of another log, or until the first entry of the term is applied.
+        """
         if self.current != _latest(self._admission.view.tables) or epoch > self.current:
-            return False  # unknown until the first entry of the term is applied
+            return None
         return epoch == self.current or offset <= await self.end_of(epoch, queue)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:

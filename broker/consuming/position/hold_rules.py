@@ -50,6 +50,8 @@ class QueueFacts(NamedTuple):
     """Whether the requester may commit a lower offset: it made the latest pull, and no release came after that."""
     is_overtaken: bool
     """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
+    is_lost: bool
+    """Whether the change covers messages that the log has lost since they were read. Others may have their offsets."""
     may_lack_copies: bool
     """Whether the log may have lost the retry or dead letter of a message that the change lists as finished."""
     stamps: Stamps
@@ -215,13 +217,14 @@ def after_restart(request: HoldRequest, hold: Hold) -> Hold:
 
 
 def reached_by(hold: Hold | HoldChange) -> int:
-    """Return the offset after the last message that the holder has finished."""
-    return max([hold.offset or 0, *(end for _, end in hold.progress.finished)])
+    """Return the offset after the last message that the holder has finished, or may still finish on a loan."""
+    progress = hold.progress
+    return max([hold.offset or 0, *(end for _, end in progress.finished), *(at + 1 for at in progress.lent)])
 
 
 def _is_outdated(change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:
     """Return whether the progress is from before a reset, or from a part of the log that is lost."""
-    if facts.may_lack_copies or reached_by(change) > facts.end:
+    if facts.is_lost or facts.may_lack_copies or reached_by(change) > facts.end:
         return True
     if facts.committed is not None and facts.committed < change.confirmed:
         return True

@@ -139,11 +139,11 @@ class QueueHolds(Component):
         if self._leaderless.alone:
             raise _unsupported("the master is down")
         await self._pending.complete()
-        valid = await self._valid_by_epoch(body) if self._commits.lost_tail.recent else set()
+        survived = await self._survived(body)
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
         try:
-            results = await self._change(body, request, valid)
+            results = await self._change(body, request, survived)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
         lends = body.borrows and self._admission.state.tables.settings.feature_level >= LEVEL_8
@@ -152,22 +152,18 @@ class QueueHolds(Component):
             for change, result in zip(body.changes, results, strict=True)
         ]
 
-    async def _valid_by_epoch(self, body: HoldRequest) -> set[MQ]:
-        """Return the queues in which the consumer has certainly read nothing that was lost."""
-        valid: set[MQ] = set()
+    async def _survived(self, body: HoldRequest) -> dict[MQ, bool | None]:
+        """Return for each queue whether the log still has what the change covers, as far as its epoch tells."""
+        survived: dict[MQ, bool | None] = dict.fromkeys(change.mq for change in body.changes)
         for change in body.changes:
             key = self._locate(change)
             queue = None if isinstance(key, HoldResult) else self._queues.find(key)
-            with suppress(LookupError, OSError, StoreError):
-                if (
-                    queue
-                    and is_known(change.epoch)
-                    and await self._epochs.has_survived(change.epoch, queue, reached_by(change))
-                ):
-                    valid.add(change.mq)
-        return valid
+            if queue and is_known(change.epoch):
+                with suppress(LookupError, OSError, StoreError):
+                    survived[change.mq] = await self._epochs.has_survived(change.epoch, queue, reached_by(change))
+        return survived
 
-    async def _change(self, body: HoldRequest, request: Request, valid: set[MQ]) -> list[HoldResult]:
+    async def _change(self, body: HoldRequest, request: Request, survived: dict[MQ, bool | None]) -> list[HoldResult]:
         peer = request.ext.get("origin") or request.reply.peer
         if not body.changes:
             await self._abandon_earlier(body)
@@ -194,9 +190,9 @@ class QueueHolds(Component):
                 except OverQuota:  # the group's other topics go on
                     results.append(HoldResult(mq=change.mq, status="retry"))
                     continue
-            if change.mq not in valid and change.action != "settle":  # that counts only for what this log has lent
+            if not survived[change.mq] and change.action != "settle":  # that counts only for what this log has lent
                 self._commits.lost_tail.check(place, reached_by(change), peer)
-            facts = self._facts(body, change, (gid, key), peer)
+            facts = self._facts(body, change, (gid, key), peer, is_lost=survived[change.mq] is False)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)
             if decision.result.status == "moved":
@@ -241,7 +237,9 @@ class QueueHolds(Component):
             return HoldResult(mq=change.mq, status="missing")
         return key_of(topic.tid, number)
 
-    def _facts(self, body: HoldRequest, change: HoldChange, place: tuple[int, int], peer: str) -> QueueFacts:
+    def _facts(
+        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], peer: str, *, is_lost: bool
+    ) -> QueueFacts:
         view, (gid, key) = self._admission.view, place
         hold, wish = view.tables.rows.get(HOLDS, place), self._wishes.get(place)
         is_silent = wish is not None and trio.current_time() - wish.silent_since >= SILENT_S
@@ -255,6 +253,7 @@ class QueueHolds(Component):
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
+            is_lost=is_lost,
             may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
             stamps=self._epochs.at_risk(change.stamps if hold is None else change.stamps + hold.stamps),
             now_ms=self._cursors.steady_time(),
