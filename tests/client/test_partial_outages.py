@@ -8,7 +8,7 @@ import trio
 from tests.client.helpers.clusters import in_cluster, restart, stored
 from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SECRET, Setup
-from trimq import Message, SendStatus
+from trimq import Message, SendStatus, Start
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement, remove_group
 from trimq.errors import BadRequest, NoRoute, NotStored
@@ -321,3 +321,25 @@ async def test_a_drain_names_the_replica_group_that_is_down(cluster, mq):
     for group, to in ("broker-b", ()), ("broker-a", ["broker-b"]), ("broker-a", ()):
         with pytest.raises(NoRoute, match="broker-b is down"):
             await mq.admin.drain_replica_group(group, to)
+
+
+def test_a_pull_consumer_warns_of_the_queues_that_it_omits_and_follows_them_later(caplog):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("t", queues=2)
+        sent = {(await mq.send("t", "x", order_key=key)).id for key in KEYS}
+        await restart_with(cluster.sim, "broker-a")
+        async with mq.pull() as reader:
+            assert {queue.group for queue in await reader.queues("t")} == {"broker-a"}
+            (warning,) = (each for each in caplog.records if "are omitted" in each.getMessage())
+            assert (warning.topic, warning.down) == ("t", "broker-b")
+            await reader.follow("t", Start.FIRST)
+            await restart_with(cluster.sim, "broker-a", "broker-b")
+            with trio.fail_after(60):
+                while sent:
+                    sent -= {message.id for message in await reader.poll()}
+            caplog.clear()
+            assert len(await reader.queues("t")) == 4
+            assert "are omitted" not in caplog.text
+
+    scenario()

@@ -587,7 +587,7 @@ async def read_page(
     deadline = anyio.current_time() + SCAN_S
     ends: dict[Queue, int] = {}
     async with open_pull_consumer(instance, PullOptions()) as reader:
-        queues = await reader.queues(topic) if queue is None else [await known_queue(reader, queue)]
+        queues = [await known_queue(reader, queue)] if queue else (await instance.routes.whole(topic)).read_queues
 
         async def begin(queue: Queue) -> _Scan:
             first, end = await reader.bounds(queue)

@@ -1121,7 +1121,10 @@ class PullConsumer:
         return self._inner.group
 
     def queues(self, topic: str, *, timeout: float | None = None) -> Sequence[Queue]:
-        """Return all queues of a topic, sorted, from a fresh name server query.
+        """Return a topic's queues, sorted, from a fresh name server query.
+
+        It omits those of a replica group that is down, with a warning unless the name server is Apache's. To get them
+        when it returns, use `follow` instead of `assign`.
 
         Raises:
             NoRoute: if the topic does not exist, or if this client's sends have just created it in a replica group

@@ -10,7 +10,6 @@ exactly. Other brokers send every message, and the client does all the filtering
 from __future__ import annotations
 
 import heapq
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -30,6 +29,7 @@ from trimq.client.read_only import ReadOnly
 from trimq.client.requests import ANONYMOUS, BrokerApi, Pulled
 from trimq.client.timing import deadline_for, open_background
 from trimq.errors import BadRequest, Busy, Disconnected, NoRoute, TrimqError
+from trimq.logs import library_log
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import NO_EPOCH
 from trimq.wire.reasons import Reason
@@ -37,7 +37,7 @@ from trimq.wire.reasons import Reason
 __all__ = ["Following", "PullConsumer", "Replay", "keyed", "open_pull_consumer"]
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 READ_AHEAD = 256
 """The number of messages that `assign` prefetches per queue."""
@@ -84,13 +84,20 @@ class PullConsumer:
     # Single reads
 
     async def queues(self, topic: str) -> Sequence[Queue]:
-        """Return all queues of a topic, sorted, from a fresh name server query.
+        """Return a topic's queues, sorted, from a fresh name server query.
+
+        It omits those of a replica group that is down, with a warning unless the name server is Apache's. To get them
+        when it returns, use `follow` instead of `assign`.
 
         Raises:
             NoRoute: if the topic does not exist, or if this client's sends have just created it in a replica group
                 that its route still lacks.
         """
-        return (await self._instance.routes.whole(topic)).read_queues
+        route = await self._instance.routes.whole(topic)
+        if route.down:
+            facts = {"topic": topic, "down": ",".join(route.down)}
+            log.warning("a replica group is down, so its queues of this topic are omitted", extra=facts)
+        return route.read_queues
 
     async def bounds(self, queue: Queue) -> tuple[int, int]:
         """Return a queue's oldest retained offset, and the offset after its newest message."""
