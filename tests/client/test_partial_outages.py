@@ -8,9 +8,10 @@ import trio
 from tests.client.helpers.clusters import in_cluster, restart, stored
 from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import SECRET, Setup
-from trimq import Message, SendStatus, Start
+from trimq import Message, Queue, SendStatus
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement, remove_group
+from trimq.client.pull_consumer import known_queue
 from trimq.errors import BadRequest, NoRoute, NotStored
 from trimq.message.keys import KEYED_S
 from trimq.message.permissions import PERM_READ, PERM_WRITE
@@ -333,12 +334,15 @@ def test_a_pull_consumer_warns_of_the_queues_that_it_omits_and_follows_them_late
             assert {queue.group for queue in await reader.queues("t")} == {"broker-a"}
             (warning,) = (each for each in caplog.records if "are omitted" in each.getMessage())
             assert (warning.topic, warning.down) == ("t", "broker-b")
-            await reader.follow("t", Start.FIRST)
+            caplog.clear()
+            with pytest.raises(NoRoute, match="broker-b is down"):
+                await known_queue(reader, Queue("t", "broker-b", 0))
+            following = reader.iterate("t", follow=True)
+            sent.remove((await anext(following)).id)
             await restart_with(cluster.sim, "broker-a", "broker-b")
             with trio.fail_after(60):
                 while sent:
-                    sent -= {message.id for message in await reader.poll()}
-            caplog.clear()
+                    sent.remove((await anext(following)).id)
             assert len(await reader.queues("t")) == 4
             assert "are omitted" not in caplog.text
 

@@ -41,7 +41,7 @@ from trimq.client.encoding import decode_records
 from trimq.client.job_status import JobState, JobStatus
 from trimq.client.model import Queue, Received, Tag, Timed, to_ms
 from trimq.client.options import PullOptions
-from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, open_pull_consumer
+from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, known_queue, open_pull_consumer
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError, group_is_down
 from trimq.logs import library_log
@@ -520,13 +520,6 @@ def _track(status: JobStatus) -> Track:
 
 async def transactions_at(session: Session, address: str) -> TransactionList:
     return TransactionList.from_json((await session.request(address, RequestCode.LIST_TRANSACTIONS)).body)
-
-
-async def known_queue(reader: PullConsumer, queue: Queue) -> Queue:
-    """Return `queue`, or raise `NoRoute` if its topic has no such queue."""
-    if queue not in await reader.queues(queue.topic):
-        raise NoRoute(f"queue {queue} does not exist", advice=f"see trimq topic show {queue.topic}")
-    return queue
 
 
 @dataclass(slots=True)

@@ -28,13 +28,13 @@ from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.read_only import ReadOnly
 from trimq.client.requests import ANONYMOUS, BrokerApi, Pulled
 from trimq.client.timing import deadline_for, open_background
-from trimq.errors import BadRequest, Busy, Disconnected, NoRoute, TrimqError
+from trimq.errors import BadRequest, Busy, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import NO_EPOCH
 from trimq.wire.reasons import Reason
 
-__all__ = ["Following", "PullConsumer", "Replay", "keyed", "open_pull_consumer"]
+__all__ = ["Following", "PullConsumer", "Replay", "keyed", "known_queue", "open_pull_consumer"]
 
 
 log = library_log(__name__)
@@ -366,7 +366,7 @@ class PullConsumer:
         routes = self._instance.routes
         routes.want(topic)
         try:
-            await self.assign(dict.fromkeys(await self.queues(topic), position), filter=filter)
+            await self.assign(dict.fromkeys(await self._api.read_queues(topic), position), filter=filter)
         except BaseException:
             routes.unwant(topic)
             raise
@@ -425,6 +425,16 @@ class PullConsumer:
         if self.group is None:
             raise BadRequest("this pull consumer has no consumer group", advice='open it with pull(group="...")')
         return self.group
+
+
+async def known_queue(reader: PullConsumer, queue: Queue) -> Queue:
+    """Return `queue`, or raise `NoRoute` if its topic has no such queue or its replica group is down."""
+    route = await reader._instance.routes.whole(queue.topic)
+    if queue.group in route.down:
+        raise group_is_down(queue.group)
+    if queue not in route.read_queues:
+        raise NoRoute(f"queue {queue} does not exist", advice=f"see trimq topic show {queue.topic}")
+    return queue
 
 
 class _ReadAhead:
@@ -490,8 +500,6 @@ class _Reading(Protocol):
 
 class _Polling(Protocol):
     """The part of a pull consumer that `Following` uses."""
-
-    async def queues(self, topic: str) -> Sequence[Queue]: ...
 
     async def follow(self, topic: str, position: Position, *, filter: Filter = ...) -> None: ...
 
@@ -635,8 +643,7 @@ class Following(AsyncIterator[Received]):
 
     async def __anext__(self) -> Received:
         if not self._begun:
-            queues = await self._consumer.queues(self._topic)
-            wanted = await _narrowed(self._api, queues, self._wanted, self._key)
+            wanted = await _narrowed(self._api, await self._api.read_queues(self._topic), self._wanted, self._key)
             await self._consumer.follow(self._topic, self._start, filter=wanted)
             self._begun = True
         while not self._messages:

@@ -193,6 +193,10 @@ class BrokerApi:
             raise refusal(response, owner)
         return response.code == ResponseCode.SUCCESS and "ignored" not in response.ext
 
+    async def read_queues(self, topic: str) -> Sequence[Queue]:
+        """Return a topic's readable queues in the replica groups that are up, from a fresh route."""
+        return (await self._instance.routes.whole(topic)).read_queues
+
     async def require_all(self, topic: str) -> None:
         """Raise `NoRoute` if a replica group is down, whose queues the topic's route then lacks."""
         await self._instance.namesrv.require_all(topic)
