@@ -1,12 +1,14 @@
 """A push consumer whose position no longer exists misses none of the messages that do."""
 
 import copy
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from broker.consuming.position import lost_tail
 from broker.consuming.push.pull import PullProcessor
+from broker.consuming.subscriptions.surviving_ends import SurvivingEnds
 from tests.client.helpers.workers import Worker, Workers, fill
 from trimq import Client, Received
 from trimq.sim import SimSettings, Simulation, run_simulation
@@ -80,79 +82,123 @@ def test_from_a_slave_after_a_purge(monkeypatch: pytest.MonkeyPatch, level: int)
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=2, broker={**ADMIN, "max_feature_level": level}))
 
 
-@pytest.mark.parametrize("reconnects", [False, True])
-@pytest.mark.parametrize("ends", ["stop", "kill"])
-def test_when_it_reaches_its_prefetched_lost_messages_long_after_a_promotion(
-    monkeypatch: pytest.MonkeyPatch, reconnects: bool, ends: str
-) -> None:
-    """Its buffer is full, so it pulls nothing until the master has stopped guarding the queue."""
-    monkeypatch.setattr(lost_tail, "RETURN_S", 20.0)
+class Slow:
+    """A consumer that needs 10 s per message, and has filled its buffer when the log loses its tail."""
 
-    async def scenario(sim: Simulation) -> None:
-        got, takes_s = list[str](), 10
+    def __init__(self, sim: Simulation) -> None:
+        self.sim, self.started, self.finished, self.takes_s = sim, list[str](), set[str](), 10
+        self.workers = Workers(sim, self._handle, concurrency=1)
+        self.new = [f"new {number}" for number in range(600)]
 
-        async def handle(worker: Worker, message: Received) -> None:
-            await trio.sleep(takes_s)
-            got.append(message.text)
+    async def _handle(self, worker: Worker, message: Received) -> None:
+        self.started.append(message.text)
+        await trio.sleep(self.takes_s)
+        self.finished.add(message.text)
 
-        workers = Workers(sim, handle, concurrency=1)
-        async with sim.client() as mq:
-            worker, new = await lose_a_tail(sim, mq, workers, reconnects=reconnects)
-            await trio.sleep(110)
-            await getattr(worker, ends)()
-            takes_s = 0
-            worker = await workers.start()
-            assert await sim.until(lambda: set(new) <= set(got), 70)
-            await worker.stop()
+    async def lose_tail(self, mq: Client) -> None:
+        """Promote a slave that has only eight messages and the first commit, where the consumer cannot reach it."""
+        sim = self.sim
+        await mq.admin.create_topic("t", queues=1)
+        await mq.admin.set_strategy("broker-a", "async")
+        await trio.sleep(3)
+        self.worker, self.former = await self.workers.start(), sim.leader("broker-a")
+        (self.master,) = (node for node in sim.nodes if node is not self.former)
+        await fill(mq, range(8))
+        await trio.sleep(20)
+        sim.net.partition(self.former.ip, self.master.ip)
+        await fill(mq, (f"lost {number}" for number in range(600)))
+        await trio.sleep(2)
+        await self.former.kill()
+        sim.net.heal()
+        sim.net.partition(self.worker.host, self.master.ip)
+        await trio.sleep(3)
+        await mq.admin.promote_master("broker-a", self.master.name, force=True)
+        await trio.sleep(2)
+        await fill(mq, self.new)
 
-    run_simulation(scenario, seed=1, settings=PAIR)
+    async def until_it_runs(self, text: str) -> None:
+        assert await self.sim.until(lambda: text in self.started, 200)
 
-
-def test_when_it_stops_while_its_first_lost_message_runs() -> None:
-    """The message would be lent, and then reported as finished."""
-
-    async def scenario(sim: Simulation) -> None:
-        got, is_running = list[str](), trio.Event()
-
-        async def handle(worker: Worker, message: Received) -> None:
-            if worker.number == 1:
-                if message.text == "lost 0":
-                    is_running.set()
-                await trio.sleep(10)
-            got.append(message.text)
-
-        workers = Workers(sim, handle, concurrency=1)
-        async with sim.client() as mq:
-            worker, new = await lose_a_tail(sim, mq, workers, reconnects=False)
-            await is_running.wait()
-            worker.consumer.stop()
-            await worker.ended.wait()
-            worker = await workers.start()
-            assert await sim.until(lambda: set(new) <= set(got), 70)
-            await worker.stop()
-
-    run_simulation(scenario, seed=1, settings=PAIR)
+    async def check_that_a_successor_gets_all(self) -> None:
+        self.takes_s = 0
+        worker = await self.workers.start()
+        assert await self.sim.until(lambda: set(self.new) <= self.finished, 70)
+        await worker.stop()
 
 
-async def lose_a_tail(sim: Simulation, mq: Client, workers: Workers, *, reconnects: bool) -> tuple[Worker, list[str]]:
-    """Let a worker prefetch six messages that survive a promotion, and more that do not. Return their successors."""
-    await mq.admin.create_topic("t", queues=1)
-    await mq.admin.set_strategy("broker-a", "async")
-    await trio.sleep(3)
-    worker, master = await workers.start(), sim.leader("broker-a")
-    (slave,) = (node for node in sim.nodes if node is not master)
-    await fill(mq, range(6))
-    await trio.sleep(1)
-    sim.net.partition(master.ip, slave.ip)
-    await fill(mq, (f"lost {number}" for number in range(600)))
-    await trio.sleep(2)
-    if reconnects:
-        sim.net.partition(worker.host, slave.ip)
-    await master.kill()
-    await trio.sleep(3)
-    await mq.admin.promote_master("broker-a", slave.name, force=True)
-    await trio.sleep(2)
-    new = [f"new {number}" for number in range(600)]
-    await fill(mq, new)
+def after_a_lost_tail(test):
+    def run(monkeypatch: pytest.MonkeyPatch, is_guarded: bool) -> None:
+        """`is_guarded` is whether the master still expects consumers back."""
+        monkeypatch.setattr(lost_tail, "RETURN_S", 600.0 if is_guarded else 1.0)
+
+        async def scenario(sim: Simulation) -> None:
+            async with sim.client() as mq:
+                await (slow := Slow(sim)).lose_tail(mq)
+                await test(sim, slow)
+                await slow.check_that_a_successor_gets_all()
+
+        run_simulation(scenario, seed=1, settings=PAIR)
+
+    return run
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+@after_a_lost_tail
+async def test_a_full_buffer_does_not_keep_it_from_being_sent_back(sim: Simulation, slow: Slow) -> None:
     sim.net.heal()
-    return worker, new
+    await slow.until_it_runs("new 0")
+    assert "lost 0" not in slow.started
+    await slow.worker.kill()
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+@after_a_lost_tail
+async def test_it_commits_no_lost_message(sim: Simulation, slow: Slow) -> None:
+    await slow.until_it_runs("lost 3")
+    sim.net.heal()
+    await trio.sleep(25)
+    await slow.worker.kill()
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+@after_a_lost_tail
+async def test_it_lends_no_lost_message(sim: Simulation, slow: Slow) -> None:
+    await slow.until_it_runs("lost 0")
+    slow.worker.consumer.stop()
+    await trio.sleep(5)
+    sim.net.heal()
+    await slow.worker.ended.wait()
+
+
+async def commit_lost_messages_at_a_slave(sim: Simulation, slow: Slow) -> None:
+    sim.net.partition(slow.worker.host, slow.former.ip)
+    await slow.former.start()
+    await trio.sleep(10)
+    await slow.master.kill()
+    sim.net.heal()
+    await slow.until_it_runs("lost 5")
+
+
+@pytest.mark.parametrize("is_guarded", [True])
+@after_a_lost_tail
+async def test_a_master_that_returns_undoes_a_commit_of_lost_messages(sim: Simulation, slow: Slow) -> None:
+    look_up = SurvivingEnds.look_up
+
+    async def as_with_many_queues(ends: SurvivingEnds) -> None:
+        await trio.sleep(3)
+        await look_up(ends)
+
+    await commit_lost_messages_at_a_slave(sim, slow)
+    await slow.worker.kill()
+    with patch.object(SurvivingEnds, "look_up", as_with_many_queues):
+        await slow.master.start()
+        await trio.sleep(10)
+
+
+@pytest.mark.parametrize("is_guarded", [False])
+@after_a_lost_tail
+async def test_its_hold_undoes_a_commit_of_lost_messages(sim: Simulation, slow: Slow) -> None:
+    await commit_lost_messages_at_a_slave(sim, slow)
+    await slow.master.start()
+    await trio.sleep(10)
+    await slow.worker.stop()

@@ -414,6 +414,7 @@ class Holds:
             progress=progress,
             stamps=stamps,
             started=started,
+            fetched=reader.position,
         )
         return claim.sent
 

@@ -10,6 +10,7 @@ send-back has its position and a *stamp* of the log and epoch. The consumer send
 
 from __future__ import annotations
 
+import sys
 from itertools import pairwise
 from typing import Final, TypeGuard
 
@@ -99,14 +100,14 @@ class Epochs:
     def _is_own(self, stamp: str) -> bool:
         return stamp.startswith(f"{self._store.log.lineage:x}:")
 
-    async def has_survived(self, epoch: int, queue: Queue, offset: int) -> bool | None:
-        """Return whether the messages before an offset are still those of that epoch. Raises like `end_of`.
+    async def valid_end(self, epoch: int, queue: Queue) -> int | None:
+        """Return the offset up to which a queue's messages are still those of that epoch. Raises like `end_of`.
 
         It is not known for an epoch of another log, or until the first entry of the term is applied.
         """
         if self.current != _latest(self._admission.view.tables) or epoch > self.current:
             return None
-        return epoch == self.current or offset <= await self.end_of(epoch, queue)
+        return sys.maxsize if epoch == self.current else await self.end_of(epoch, queue)
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""

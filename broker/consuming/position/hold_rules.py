@@ -41,6 +41,7 @@ class QueueFacts(NamedTuple):
     hold: Hold | None
     committed: int | None
     end: int
+    """The queue's end or, if the log has lost its tail since the consumer last pulled, where that tail began."""
     fenced: bool
     """Whether no consumer has followed the last reset yet."""
     holder_is_alive: bool
@@ -50,8 +51,6 @@ class QueueFacts(NamedTuple):
     """Whether the requester may commit a lower offset: it made the latest pull, and no release came after that."""
     is_overtaken: bool
     """Whether this change, or a later one of its consumer, has already been refused or has released the queue."""
-    is_lost: bool
-    """Whether the change covers messages that the log has lost since they were read. Others may have their offsets."""
     may_lack_copies: bool
     """Whether the log may have lost the retry or dead letter of a message that the change lists as finished."""
     stamps: Stamps
@@ -139,13 +138,16 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         hold, result = replace(hold, client=""), replace(result, status="released")
     if change.offset is None:
         return Decision(result, hold)
-    if _is_outdated(change, hold, facts):
+    was_reset = facts.fenced if change.resets is None else change.resets != hold.resets
+    if was_reset or _is_lost(change, facts):
+        start = facts.committed or 0
+        is_past_end = not was_reset and min(start, reached_by(change)) > facts.end  # by a commit without a master
+        if is_past_end:
+            start = facts.end
         if change.action == "keep":
-            progress = replace(hold.progress_at(facts.committed), lent=hold.lent(facts.loan_time))
-            result = replace(
-                result, status="moved", offset=facts.committed or 0, progress=progress, stamps=facts.stamps
-            )
-        return Decision(result, hold)
+            progress = replace(hold.progress_at(start), lent=hold.lent(facts.loan_time))
+            result = replace(result, status="moved", offset=start, progress=progress, stamps=facts.stamps)
+        return Decision(result, hold, start if is_past_end else None)
     offset = change.offset
     if not facts.may_lower:
         offset = max(offset, facts.committed or 0)
@@ -222,12 +224,8 @@ def reached_by(hold: Hold | HoldChange) -> int:
     return max([hold.offset or 0, *(end for _, end in progress.finished), *(at + 1 for at in progress.lent)])
 
 
-def _is_outdated(change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:
-    """Return whether the progress is from before a reset, or from a part of the log that is lost."""
-    if facts.is_lost or facts.may_lack_copies or reached_by(change) > facts.end:
+def _is_lost(change: HoldChange, facts: QueueFacts) -> bool:
+    """Return whether the consumer has read from a part of the log that is lost, or relies on one."""
+    if facts.may_lack_copies or max(reached_by(change), change.fetched) > facts.end:
         return True
-    if facts.committed is not None and facts.committed < change.confirmed:
-        return True
-    if change.resets is None:
-        return facts.fenced
-    return change.resets != hold.resets
+    return facts.committed is not None and facts.committed < change.confirmed

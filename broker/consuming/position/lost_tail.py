@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import trio
 
@@ -49,6 +49,16 @@ Place: TypeAlias = tuple[str, str, int]
 """A consumer group, a topic and a queue."""
 
 
+class _Step(NamedTuple):
+    """A pull or commit beyond the offset that its connection had reached."""
+
+    place: Place
+    gid: int
+    passed: range
+    committed: int | None
+    """The group's offset before it."""
+
+
 class LostTail(Component):
     def __init__(
         self,
@@ -74,6 +84,8 @@ class LostTail(Component):
         self._jumped: set[tuple[Place, str]] = set()  # membership only
         """The connections that have jumped while their group had no position."""
         self._sent_back: set[Place] = set()  # membership only
+        self._unchecked: list[_Step] = []
+        """The steps that were taken before the ends at earlier terms' losses were known."""
         self._until_s = 0.0
 
     def allow(self, place: Place, peer: str, offset: int = sys.maxsize) -> None:
@@ -92,18 +104,29 @@ class LostTail(Component):
             return
         gid = self._admission.view.tables.groups.offsets_id(place[0])
         reached = None if gid is None else self._reached(gid, queue)
-        if not any(max(allowed, reached or 0) <= end < offset for end in self._ends.of(queue)):
-            return
+        passed = range(max(allowed, reached or 0), offset)
         if gid is None or reached is None:  # perhaps a tool
-            self._jumped.add((place, peer))
+            if self._is_jump(queue, passed):
+                self._jumped.add((place, peer))
+        elif passed:
+            step = _Step(place, gid, passed, self._admission.committed(gid, queue.key))
+            self._undo_jump(step)
+            if self._ends.is_looking_up:
+                self._unchecked.append(step)
+
+    def _is_jump(self, queue: Queue, passed: range) -> bool:
+        return any(end in passed for end in self._ends.of(queue))
+
+    def _undo_jump(self, step: _Step) -> None:
+        place, gid, passed, committed = step
+        if place in self._sent_back or (queue := self._find(place)) is None or not self._is_jump(queue, passed):
             return
-        committed = self._admission.committed(gid, queue.key)
         target = self._start_of(place[0], queue) if committed is None else committed
         self._send_back(gid, [(queue.topic.tid, queue.number, target)])
         self._sent_back.add(place)
         log.warning(
             "a consumer may have read messages that were lost: its group must continue at its committed offset",
-            extra={"group": place[0], "topic": place[1], "queue": place[2], "offset": offset, "committed": target},
+            extra={"group": place[0], "topic": place[1], "queue": place[2], "offset": passed.stop, "committed": target},
         )
 
     def restore_position(self, place: Place, offset: int, *, is_finished: bool = True) -> None:
@@ -144,6 +167,10 @@ class LostTail(Component):
             return
         self._until_s = trio.current_time() + RETURN_S
         await self._ends.look_up()
+        async for step in Sliced(self._unchecked, 64):
+            await self._replicator.capacity()
+            if self._admission.view.tables.groups.offsets_id(step.place[0]) == step.gid:
+                self._undo_jump(step)
         while trio.current_time() < self._until_s:
             await trio.sleep_until(self._until_s)
             if self._has_queues_in_doubt():
@@ -161,6 +188,7 @@ class LostTail(Component):
         self._allowed.clear()
         self._jumped.clear()
         self._sent_back.clear()
+        self._unchecked.clear()
 
     # --- an accepted loss
 

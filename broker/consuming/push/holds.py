@@ -139,11 +139,11 @@ class QueueHolds(Component):
         if self._leaderless.alone:
             raise _unsupported("the master is down")
         await self._pending.complete()
-        survived = await self._survived(body)
+        valid_ends = await self._valid_ends(body)
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
         try:
-            results = await self._change(body, request, survived)
+            results = await self._change(body, request, valid_ends)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
         lends = body.borrows and self._admission.state.tables.settings.feature_level >= LEVEL_8
@@ -152,18 +152,18 @@ class QueueHolds(Component):
             for change, result in zip(body.changes, results, strict=True)
         ]
 
-    async def _survived(self, body: HoldRequest) -> dict[MQ, bool | None]:
-        """Return for each queue whether the log still has what the change covers, as far as its epoch tells."""
-        survived: dict[MQ, bool | None] = dict.fromkeys(change.mq for change in body.changes)
+    async def _valid_ends(self, body: HoldRequest) -> dict[MQ, int | None]:
+        """Return for each queue up to where the log still has what the consumer read, if its epoch tells."""
+        ends: dict[MQ, int | None] = dict.fromkeys(change.mq for change in body.changes)
         for change in body.changes:
             key = self._locate(change)
             queue = None if isinstance(key, HoldResult) else self._queues.find(key)
             if queue and is_known(change.epoch):
                 with suppress(LookupError, OSError, StoreError):
-                    survived[change.mq] = await self._epochs.has_survived(change.epoch, queue, reached_by(change))
-        return survived
+                    ends[change.mq] = await self._epochs.valid_end(change.epoch, queue)
+        return ends
 
-    async def _change(self, body: HoldRequest, request: Request, survived: dict[MQ, bool | None]) -> list[HoldResult]:
+    async def _change(self, body: HoldRequest, request: Request, valid_ends: dict[MQ, int | None]) -> list[HoldResult]:
         peer = request.ext.get("origin") or request.reply.peer
         if not body.changes:
             await self._abandon_earlier(body)
@@ -190,9 +190,11 @@ class QueueHolds(Component):
                 except OverQuota:  # the group's other topics go on
                     results.append(HoldResult(mq=change.mq, status="retry"))
                     continue
-            if not survived[change.mq] and change.action != "settle":  # that counts only for what this log has lent
+            valid_end = valid_ends[change.mq]
+            is_valid = valid_end is not None and reached_by(change) <= valid_end
+            if not is_valid and change.action != "settle":  # that counts only for what this log has lent
                 self._commits.lost_tail.check(place, reached_by(change), peer)
-            facts = self._facts(body, change, (gid, key), peer, is_lost=survived[change.mq] is False)
+            facts = self._facts(body, change, (gid, key), peer, valid_end)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)
             if decision.result.status == "moved":
@@ -238,22 +240,22 @@ class QueueHolds(Component):
         return key_of(topic.tid, number)
 
     def _facts(
-        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], peer: str, *, is_lost: bool
+        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], peer: str, valid_end: int | None
     ) -> QueueFacts:
         view, (gid, key) = self._admission.view, place
         hold, wish = view.tables.rows.get(HOLDS, place), self._wishes.get(place)
         is_silent = wish is not None and trio.current_time() - wish.silent_since >= SILENT_S
         is_member = hold is not None and self._members.is_alive(body.consumerGroup, hold.client)
+        end = view.tables.topics.by_id[tid_of(key)].end(queue_of(key), view.next_offset) or 0
         return QueueFacts(
             hold=hold,
             committed=self._admission.committed(gid, key),
-            end=view.tables.topics.by_id[tid_of(key)].end(queue_of(key), view.next_offset) or 0,
+            end=end if valid_end is None else min(end, valid_end),
             fenced=self._admission.moved_to(body.consumerGroup, key) is not None,
             holder_is_alive=hold is not None and is_member and not (is_silent or hold.is_abandoned),
             is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.may_lower((body.consumerGroup, change.mq.topic, change.mq.queueId), peer),
             is_overtaken=change.serial <= self._ended.get((gid, key, body.token), -1),
-            is_lost=is_lost,
             may_lack_copies=any(starmap(self._epochs.has_lost, change.stamps)),
             stamps=self._epochs.at_risk(change.stamps if hold is None else change.stamps + hold.stamps),
             now_ms=self._cursors.steady_time(),

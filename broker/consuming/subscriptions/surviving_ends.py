@@ -33,6 +33,7 @@ class SurvivingEnds(Component):
 
         A queue that is not listed was empty or absent, or has not been looked up yet.
         """
+        self.is_looking_up = False
 
     def begin_term(self, lost_at: int | None) -> list[Op]:
         """Return the first ops of a term. `lost_at` is the log's position, if the term begins with a loss."""
@@ -40,6 +41,7 @@ class SurvivingEnds(Component):
         if first := view.tables.rows.single(RECOVERED_TO):
             later = [position for _, position, _ in view.tables.rows.single(EPOCHS) or () if position > first]
             self.losses.update({position: {} for position in (first, *later)})
+            self.is_looking_up = True
         if lost_at is None:
             return []
         keys = chain.from_iterable(topic.keys() for topic in view.tables.topics.all())
@@ -57,6 +59,7 @@ class SurvivingEnds(Component):
                     except (LookupError, OSError, StoreError) as error:
                         facts = {"topic": topic.name, "error": str(error)}
                         log.warning("cannot find where a queue ended", extra=facts)
+        self.is_looking_up = False
 
     def of(self, queue: Queue) -> list[int]:
         """Return a queue's end at each loss, or at its arrival since. An unknown one is too low."""
@@ -75,3 +78,4 @@ class SurvivingEnds(Component):
     @on_term_end
     def end_term(self) -> None:
         self.losses.clear()
+        self.is_looking_up = False

@@ -147,6 +147,8 @@ class HoldChange(Body, frozen=True, kw_only=True, omit_defaults=True):
     stamps: Stamps = ()
     started: Annotated[tuple[_Natural, ...], Meta(max_length=STARTED_MAX)] = ()
     """In a keep, the messages that are in handlers. They are only shown, as the states of jobs."""
+    fetched: _Natural = 0
+    """In a keep, the offset up to which the consumer has read. One with a full buffer makes no pull that would tell."""
 
 
 class HoldRequest(Body, frozen=True, kw_only=True):
