@@ -1,6 +1,8 @@
 """A push consumer whose position no longer exists misses none of the messages that do."""
 
 import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -10,7 +12,7 @@ from broker.consuming.position import lost_tail
 from broker.consuming.push.pull import PullProcessor
 from broker.consuming.subscriptions.surviving_ends import SurvivingEnds
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Client, Received
+from trimq import Client, Received, Start
 from trimq.sim import SimSettings, Simulation, run_simulation
 
 ADMIN = {"admin_allow": ("10.0.2.1",)}
@@ -97,7 +99,7 @@ class Slow:
 
     async def lose_tail(self, mq: Client) -> None:
         """Promote a slave that has only eight messages and the first commit, where the consumer cannot reach it."""
-        sim = self.sim
+        sim, self.mq = self.sim, mq
         await mq.admin.create_topic("t", queues=1)
         await mq.admin.set_strategy("broker-a", "async")
         await trio.sleep(3)
@@ -145,9 +147,11 @@ def after_a_lost_tail(test):
 @pytest.mark.parametrize("is_guarded", [False, True])
 @after_a_lost_tail
 async def test_a_full_buffer_does_not_keep_it_from_being_sent_back(sim: Simulation, slow: Slow) -> None:
+    await slow.until_it_runs("5")
     sim.net.heal()
     await slow.until_it_runs("new 0")
     assert "lost 0" not in slow.started
+    assert [text for text in slow.started if text < "4"] == list("0123"), "the commit that was under way counts"
     await slow.worker.kill()
 
 
@@ -179,20 +183,41 @@ async def commit_lost_messages_at_a_slave(sim: Simulation, slow: Slow) -> None:
     await slow.until_it_runs("lost 5")
 
 
+@contextmanager
+def looking_up_slowly() -> Iterator[None]:
+    """Let a new master take as long to find its queues' ends as with very many queues."""
+    look_up = SurvivingEnds.look_up
+
+    async def slowly(ends: SurvivingEnds) -> None:
+        await trio.sleep(8)
+        await look_up(ends)
+
+    with patch.object(SurvivingEnds, "look_up", slowly):
+        yield
+
+
 @pytest.mark.parametrize("is_guarded", [True])
 @after_a_lost_tail
 async def test_a_master_that_returns_undoes_a_commit_of_lost_messages(sim: Simulation, slow: Slow) -> None:
-    look_up = SurvivingEnds.look_up
-
-    async def as_with_many_queues(ends: SurvivingEnds) -> None:
-        await trio.sleep(3)
-        await look_up(ends)
-
     await commit_lost_messages_at_a_slave(sim, slow)
     await slow.worker.kill()
-    with patch.object(SurvivingEnds, "look_up", as_with_many_queues):
+    with looking_up_slowly():
         await slow.master.start()
-        await trio.sleep(10)
+        await trio.sleep(15)
+
+
+@pytest.mark.parametrize("is_guarded", [True])
+@after_a_lost_tail
+async def test_a_master_that_returns_undoes_no_reset(sim: Simulation, slow: Slow) -> None:
+    await commit_lost_messages_at_a_slave(sim, slow)
+    await slow.worker.kill()
+    with looking_up_slowly():
+        await slow.master.start()
+        await trio.sleep(4)
+        await slow.mq.admin.reset("g", "t", to=Start.FIRST)
+        await trio.sleep(11)
+    async with slow.mq.pull("g") as reader:
+        assert await reader.committed(*await reader.queues("t")) == 0
 
 
 @pytest.mark.parametrize("is_guarded", [False])

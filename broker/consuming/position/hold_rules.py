@@ -145,8 +145,7 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         if is_past_end:
             start = facts.end
         if change.action == "keep":
-            progress = replace(hold.progress_at(start), lent=hold.lent(facts.loan_time))
-            result = replace(result, status="moved", offset=start, progress=progress, stamps=facts.stamps)
+            result = _moved(result, hold, start, facts)
         return Decision(result, hold, start if is_past_end else None)
     offset = change.offset
     if not facts.may_lower:
@@ -157,12 +156,19 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
         loans += (replace(loan, running=change.progress.lent),)
     hold = replace(hold, reset_pending=False, offset=offset, progress=progress, stamps=facts.stamps, loans=loans)
     hold = replace(hold, started=change.started if change.action == "keep" else ())
-    if change.action == "keep" and loans:
+    if change.action == "keep" and change.fetched > facts.end:  # its progress counts, but its buffer must go
+        result = _moved(result, hold, offset, facts)
+    elif change.action == "keep" and loans:
         finished = union([(at, at + 1) for loan in loans for at in loan.finished])
         attempts = tuple(sorted(pair for loan in loans for pair in loan.attempts))
         news = QueueProgress(finished=finished, attempts=attempts, lent=hold.lent(facts.loan_time))
         result = replace(result, progress=news, stamps=facts.stamps)
     return Decision(result, hold, offset)
+
+
+def _moved(result: HoldResult, hold: Hold, offset: int, facts: QueueFacts) -> HoldResult:
+    progress = replace(hold.progress_at(offset), lent=hold.lent(facts.loan_time))
+    return replace(result, status="moved", offset=offset, progress=progress, stamps=facts.stamps)
 
 
 def _still_needed(loans: tuple[Loan, ...], change: HoldChange, loan_time: int) -> tuple[Loan, ...]:
@@ -225,7 +231,7 @@ def reached_by(hold: Hold | HoldChange) -> int:
 
 
 def _is_lost(change: HoldChange, facts: QueueFacts) -> bool:
-    """Return whether the consumer has read from a part of the log that is lost, or relies on one."""
-    if facts.may_lack_copies or max(reached_by(change), change.fetched) > facts.end:
+    """Return whether the progress is from a part of the log that is lost."""
+    if facts.may_lack_copies or reached_by(change) > facts.end:
         return True
     return facts.committed is not None and facts.committed < change.confirmed

@@ -129,6 +129,12 @@ class LostTail(Component):
             extra={"group": place[0], "topic": place[1], "queue": place[2], "offset": passed.stop, "committed": target},
         )
 
+    def _still_counts(self, step: _Step) -> bool:
+        """Return False if the group was deleted or reset since."""
+        group, queue = step.place[0], self._find(step.place)
+        is_same_group = self._admission.view.tables.groups.offsets_id(group) == step.gid
+        return is_same_group and queue is not None and self._admission.moved_to(group, queue.key) is None
+
     def restore_position(self, place: Place, offset: int, *, is_finished: bool = True) -> None:
         """Give a group whose position may have been lost one that skips nothing. Raises like `commit_offset`.
 
@@ -169,7 +175,7 @@ class LostTail(Component):
         await self._ends.look_up()
         async for step in Sliced(self._unchecked, 64):
             await self._replicator.capacity()
-            if self._admission.view.tables.groups.offsets_id(step.place[0]) == step.gid:
+            if self._still_counts(step):
                 self._undo_jump(step)
         while trio.current_time() < self._until_s:
             await trio.sleep_until(self._until_s)
