@@ -580,7 +580,7 @@ async def read_page(
     deadline = anyio.current_time() + SCAN_S
     ends: dict[Queue, int] = {}
     async with open_pull_consumer(instance, PullOptions()) as reader:
-        queues = [await known_queue(reader, queue)] if queue else (await instance.routes.whole(topic)).read_queues
+        queues = [await known_queue(reader, queue)] if queue else await BrokerApi(instance).read_queues(topic)
 
         async def begin(queue: Queue) -> _Scan:
             first, end = await reader.bounds(queue)

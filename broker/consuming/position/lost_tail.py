@@ -3,7 +3,7 @@
 The rule: a connection may not jump over the offset at which a queue's surviving messages end. If it does, its group is
 reset to its committed offset, behind a fence that does not expire. A connection has come as far as its group's
 position, or as this leader has told it.
-The pulls of a reader that names its epoch are checked by that (`epochs.py`).
+The pulls and holds of a reader that names its epoch are checked by that (`epochs.py`).
 
 A promotion or a power loss usually loses nothing, so the leader waits for a jump while consumers are expected back.
 After a loss that an operator has accepted, it takes the jump for granted, since a consumer may return much later.
