@@ -42,6 +42,8 @@ _MAGIC = b"DRIL"
 PRODUCERS = 8
 PROBE_EVERY_S = 0.005
 _TICK_S = 0.01
+_PER_TICK_MAX = 25
+"""Without a limit, a process that has fallen behind would start more sends in each tick, and fall further behind."""
 SEND_DEADLINE_S = 30.0
 """Set as the client's default timeout, because a cancel scope per message would cost more than the send."""
 
@@ -120,6 +122,8 @@ class DrillHistory:
     deliveries: dict[Value, int] = field(default_factory=dict)
     """Number of times each value was delivered to a consumer."""
     slowest_send_s: float = 0.0
+    unsent: int = 0
+    """Number of messages that were due, but for which this process had no time."""
     client_errors: int = 0
     short: int = 0
     """Number of sends that a master stored without the required slaves."""
@@ -202,16 +206,17 @@ class DrillProducer:
 async def run_sender(sender: DrillProducer, rate: float, stop: trio.Event) -> None:
     """Send `rate` messages per second until `stop` is set, then wait for the sends in flight."""
     begun = trio.current_time()
-    sent = 0
+    sent = due = 0
     async with trio.open_nursery() as nursery:
         while not stop.is_set():
             due = int((trio.current_time() - begun) * rate)
-            while sent < due:
+            for _ in range(min(due - sent, _PER_TICK_MAX)):
                 # Tasks that become runnable together start in any order, so the sequence number is assigned inside the
                 # task, just before the message enters the producer.
                 nursery.start_soon(sender.send_one)
                 sent += 1
             await trio.sleep(_TICK_S)
+    sender.history.unsent += due - sent
 
 
 @dataclass(slots=True)

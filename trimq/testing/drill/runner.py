@@ -86,7 +86,7 @@ class Drill:
     topic: str
     rng: random.Random
     progress: Callable[[str], None]
-    """Called with one line of progress per round."""
+    """Called with one line of progress per round, and with one if the rate was not reached."""
     websocket: bool = False
     """Whether producers and consumers connect through the WebSocket gateways."""
     history: DrillHistory = field(default_factory=DrillHistory)
@@ -131,6 +131,10 @@ class Drill:
                         invalid = str(error)
                     stop.set()
                     load.cancel_scope.deadline = trio.current_time() + _QUIET_DEADLINE_S
+                if self.history.unsent > self.rate:
+                    self.progress(
+                        f"this machine was too slow for the rate: {self.history.unsent} messages were not sent"
+                    )
                 await self._drained(queues)
                 readers.cancel_scope.cancel()
             try:
