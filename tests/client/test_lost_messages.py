@@ -3,6 +3,8 @@
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +14,7 @@ from broker.consuming.position import lost_tail
 from broker.consuming.push.pull import PullProcessor
 from broker.consuming.subscriptions.surviving_ends import SurvivingEnds
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Client, Received, Start
+from trimq import Client, Received, Retry, Start, Suspend
 from trimq.sim import SimSettings, Simulation, run_simulation
 
 ADMIN = {"admin_allow": ("10.0.2.1",)}
@@ -82,6 +84,53 @@ def test_from_a_slave_after_a_purge(monkeypatch: pytest.MonkeyPatch, level: int)
         await workers.stop()
 
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=2, broker={**ADMIN, "max_feature_level": level}))
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("fails", ["kept", "lost"])
+@pytest.mark.parametrize("outcome", [Retry, Suspend])
+def test_attempts_and_delays_last_as_long_as_their_message(outcome: type, fails: str, is_replaced: bool) -> None:
+    """An ordered handler has put a message off when a power loss frees the offset of "lost" for "new"."""
+    runs: list[tuple[str, int]] = []
+
+    async def handle(worker: Worker, message: Received) -> None:
+        runs.append((message.text, message.attempt))
+        if runs.count((fails, 1)) == 1 and runs[-1] == (fails, 1):
+            raise outcome(after=timedelta(seconds=60))
+
+    async def scenario(sim: Simulation) -> None:
+        (node,), workers = sim.nodes, Workers(sim, handle, ordered=True)
+        async with sim.client() as mq:
+            await mq.admin.create_topic("t", queues=1)
+            await mq.admin.set_strategy("broker-a", "async")
+            await mq.send("t", "kept")
+            worker = await workers.start()
+            await trio.sleep(12)
+            disk = node.disks["broker-a"]
+            disk.stall("sync", 2)
+            disk.crash = partial(disk.crash, keep=0)
+            await mq.send("t", "lost")
+            await trio.sleep(0.02)
+            await node.kill(power=True)
+            await trio.sleep(12)
+            if is_replaced:
+                worker.consumer.stop()
+            await node.start()
+            if is_replaced:
+                await worker.ended.wait()
+                await workers.start()
+            await trio.sleep(8)
+            assert (await mq.send("t", "new")).offset == 1
+            await trio.sleep(5)
+            if fails == "lost":
+                assert runs[-2:] == [("lost", 1), ("new", 1)]
+            else:
+                assert runs == [("kept", 1)]
+                await trio.sleep(40)
+                assert runs[1:] == [("kept", 2 if outcome is Retry else 1), ("new", 1)]
+            await workers.stop()
+
+    run_simulation(scenario, seed=1, settings=SimSettings(nodes=1, broker=ADMIN))
 
 
 class Slow:

@@ -420,7 +420,7 @@ class Reader:
                 self._begin_at(pulled.next_offset, None)
             else:  # the log has lost its tail, but unfinished messages may have survived
                 end, stamps = pulled.next_offset, self.lease.stamps
-                finished = tuple((low, min(high, end)) for low, high in self.lease.progress().finished if low < end)
+                finished = self.lease.progress().below(end).finished  # `end` may already include new messages
                 self._begin_at(min(end, self.process.commit_offset), QueueHistory(QueueProgress(finished=finished)))
                 self.lease.stamps = dict(stamps)
             self._moved()

@@ -150,7 +150,8 @@ def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFac
     offset = change.offset
     if not facts.may_lower:
         offset = max(offset, facts.committed or 0)
-    progress, loans = replace(change.progress, lent=()), _still_needed(hold.loans, change, facts.loan_time)
+    progress = replace(change.progress.below(facts.end), lent=())
+    loans = _still_needed(hold.loans, change, facts.loan_time)
     if change.action == "release" and change.progress.lent and not is_repeat:
         loan = Loan(client=request.clientId, token=request.token, serial=change.serial, until_ms=facts.now_ms + LOAN_MS)
         loans += (replace(loan, running=change.progress.lent),)

@@ -130,7 +130,7 @@ class LostTail(Component):
         )
 
     def _still_counts(self, step: _Step) -> bool:
-        """Return False if the group was deleted or reset since."""
+        """Return False if the group was deleted since, or has a reset that no consumer has followed yet."""
         group, queue = step.place[0], self._find(step.place)
         is_same_group = self._admission.view.tables.groups.offsets_id(group) == step.gid
         return is_same_group and queue is not None and self._admission.moved_to(group, queue.key) is None

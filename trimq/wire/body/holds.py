@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from trimq.wire.body.base import Body
 from trimq.wire.body.heartbeat import MQ
@@ -110,6 +111,20 @@ class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
         """The offsets for which `translated` calls its function."""
         singles = [offset + step for offset, _ in self.attempts for step in (0, 1)]
         return [*(bound for pair in self.finished for bound in pair), *singles]
+
+    def below(self, end: int) -> QueueProgress:
+        """Return this without the messages from `end` on, whose offsets new ones take after a lost tail.
+
+        The bounds of a probation stay, since they only make messages start more slowly.
+        """
+        return replace(
+            self,
+            finished=tuple((low, min(high, end)) for low, high in self.finished if low < end),
+            attempts=tuple(pair for pair in self.attempts if pair[0] < end),
+            running=self.running if self.running is not None and self.running < end else None,
+            blamed=self.blamed if self.blamed is not None and self.blamed < end else None,
+            delayed=self.delayed if self.delayed is not None and self.delayed.offset < end else None,
+        )
 
     def translated(self, place: Callable[[int], int]) -> QueueProgress:
         """Return the finished messages and attempts for a copy of the queue.
