@@ -123,7 +123,7 @@ class DrillHistory:
     """Number of times each value was delivered to a consumer."""
     slowest_send_s: float = 0.0
     unsent: int = 0
-    """Number of messages that were due, but for which this process had no time."""
+    """Number of messages that were due, but had not been started when the load ended."""
     client_errors: int = 0
     short: int = 0
     """Number of sends that a master stored without the required slaves."""
@@ -216,7 +216,7 @@ async def run_sender(sender: DrillProducer, rate: float, stop: trio.Event) -> No
                 nursery.start_soon(sender.send_one)
                 sent += 1
             await trio.sleep(_TICK_S)
-    sender.history.unsent += due - sent
+        sender.history.unsent += due - sent
 
 
 @dataclass(slots=True)

@@ -132,9 +132,7 @@ class Drill:
                     stop.set()
                     load.cancel_scope.deadline = trio.current_time() + _QUIET_DEADLINE_S
                 if self.history.unsent > self.rate:
-                    self.progress(
-                        f"this machine was too slow for the rate: {self.history.unsent} messages were not sent"
-                    )
+                    self.progress(f"the drill could not keep its rate: {self.history.unsent} messages were not sent")
                 await self._drained(queues)
                 readers.cancel_scope.cancel()
             try:
