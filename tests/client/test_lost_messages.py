@@ -86,11 +86,14 @@ def test_from_a_slave_after_a_purge(monkeypatch: pytest.MonkeyPatch, level: int)
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=2, broker={**ADMIN, "max_feature_level": level}))
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize(("down_s", "is_replaced"), [(1, False), (12, False), (12, True)])
 @pytest.mark.parametrize("fails", ["kept", "lost"])
 @pytest.mark.parametrize("outcome", [Retry, Suspend])
-def test_attempts_and_delays_last_as_long_as_their_message(outcome: type, fails: str, is_replaced: bool) -> None:
-    """An ordered handler has put a message off when a power loss frees the offset of "lost" for "new"."""
+def test_attempts_and_delays_last_as_long_as_their_message(outcome, fails: str, down_s: int, is_replaced: bool) -> None:
+    """An ordered handler has put a message off when a power loss frees the offset of "lost" for "new".
+
+    After the short outage the consumer's pull learns of the loss first, and after the long one its hold.
+    """
     runs: list[tuple[str, int]] = []
 
     async def handle(worker: Worker, message: Received) -> None:
@@ -112,7 +115,7 @@ def test_attempts_and_delays_last_as_long_as_their_message(outcome: type, fails:
             await mq.send("t", "lost")
             await trio.sleep(0.02)
             await node.kill(power=True)
-            await trio.sleep(12)
+            await trio.sleep(down_s)
             if is_replaced:
                 worker.consumer.stop()
             await node.start()
@@ -131,6 +134,41 @@ def test_attempts_and_delays_last_as_long_as_their_message(outcome: type, fails:
             await workers.stop()
 
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=1, broker=ADMIN))
+
+
+def test_a_pull_that_waits_at_a_slave_learns_what_has_survived_its_promotion() -> None:
+    runs: list[tuple[str, int]] = []
+
+    async def handle(worker: Worker, message: Received) -> None:
+        runs.append((message.text, message.attempt))
+        if len(runs) == 1:
+            raise Retry(after=timedelta(seconds=60))
+
+    async def scenario(sim: Simulation) -> None:
+        workers, former = Workers(sim, handle, ordered=True), sim.leader("broker-a")
+        (slave,) = (node for node in sim.nodes if node is not former)
+        async with sim.client() as mq:
+            await mq.admin.create_topic("t", queues=1)
+            await mq.admin.set_strategy("broker-a", "async")
+            await mq.send("t", "kept")
+            await workers.start()
+            await trio.sleep(12)
+            sim.net.partition(former.ip, slave.ip)
+            await mq.send("t", "lost")
+            await trio.sleep(0.5)
+            await former.kill()
+            sim.net.heal()
+            await trio.sleep(3)
+            await mq.admin.promote_master("broker-a", slave.name, force=True)
+            await trio.sleep(5)
+            await mq.send("t", "new")
+            await trio.sleep(30)
+            assert runs == [("kept", 1)]
+            await trio.sleep(15)
+            assert runs[1:] == [("kept", 2), ("new", 1)]
+            await workers.stop()
+
+    run_simulation(scenario, seed=1, settings=PAIR)
 
 
 class Slow:

@@ -400,6 +400,7 @@ class Reader:
             await anyio.sleep(QUIET_S)
 
     def _take(self, pulled: Pulled, offset: int) -> None:
+        is_new_epoch = NO_EPOCH < self.epoch < pulled.epoch
         self._suggested, self.epoch = pulled.suggested_id, pulled.epoch
         if self._suggested == LEADER_ID:
             self._replica = 0
@@ -420,8 +421,10 @@ class Reader:
                 self._begin_at(pulled.next_offset, None)
             else:  # the log has lost its tail, but unfinished messages may have survived
                 end, stamps = pulled.next_offset, self.lease.stamps
-                finished = self.lease.progress().below(end).finished  # `end` may already include new messages
-                self._begin_at(min(end, self.process.commit_offset), QueueHistory(QueueProgress(finished=finished)))
+                progress = self.lease.progress().below(end)
+                if not is_new_epoch:  # `end` may already include new messages, which have used no attempts
+                    progress = QueueProgress(finished=progress.finished)
+                self._begin_at(min(end, self.process.commit_offset), QueueHistory(progress))
                 self.lease.stamps = dict(stamps)
             self._moved()
             return

@@ -75,6 +75,11 @@ class Epochs:
         """The epoch of what this replica serves."""
         return _latest(self._admission.state.tables)
 
+    @property
+    def is_changing(self) -> bool:
+        """Whether this leader has begun an epoch with an entry that is not applied yet."""
+        return self.current != _latest(self._admission.view.tables)
+
     def stamp(self) -> str:
         """Return the stamp of what this leader admits now."""
         return f"{self._store.log.lineage:x}:{_latest(self._admission.view.tables)}"
@@ -105,7 +110,7 @@ class Epochs:
 
         It is not known for an epoch of another log, or until the first entry of the term is applied.
         """
-        if self.current != _latest(self._admission.view.tables) or epoch > self.current:
+        if self.is_changing or epoch > self.current:
             return None
         return sys.maxsize if epoch == self.current else await self.end_of(epoch, queue)
 

@@ -115,7 +115,7 @@ class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
     def below(self, end: int) -> QueueProgress:
         """Return this without the messages from `end` on, whose offsets new ones take after a lost tail.
 
-        The bounds of a probation stay, since they only make messages start more slowly.
+        The bounds of a probation stay, so the first new messages start as carefully as after a crash.
         """
         return replace(
             self,
