@@ -15,19 +15,20 @@ from broker.consuming.push.pull import PullProcessor
 from broker.consuming.subscriptions.surviving_ends import SurvivingEnds
 from tests.client.helpers.workers import Worker, Workers, fill
 from trimq import Client, Received, Retry, Start, Suspend
+from trimq.client.requests import BrokerApi
 from trimq.sim import SimSettings, Simulation, run_simulation
 
 ADMIN = {"admin_allow": ("10.0.2.1",)}
 PAIR = SimSettings(nodes=2, beat_ms=500, election_ms=2_000, broker=ADMIN)
 
 
-def recording(sim: Simulation) -> tuple[Workers, list[str]]:
+def recording(sim: Simulation, **options) -> tuple[Workers, list[str]]:
     got: list[str] = []
 
     async def handle(worker: Worker, message: Received) -> None:
         got.append(message.text)
 
-    return Workers(sim, handle), got
+    return Workers(sim, handle, **options), got
 
 
 @pytest.mark.parametrize(("level", "count"), [(6, 20), (7, 20), (7, 80)])
@@ -136,39 +137,67 @@ def test_attempts_and_delays_last_as_long_as_their_message(outcome, fails: str, 
     run_simulation(scenario, seed=1, settings=SimSettings(nodes=1, broker=ADMIN))
 
 
-def test_a_pull_that_waits_at_a_slave_learns_what_has_survived_its_promotion() -> None:
+async def promote_during_a_send(sim: Simulation, mq: Client) -> None:
+    """Store "kept" and two lost messages. The readers wait at the slave, and "new" arrives with its promotion."""
+    former = sim.leader("broker-a")
+    (slave,) = (node for node in sim.nodes if node is not former)
+    await mq.admin.set_strategy("broker-a", "async")
+    await mq.send("t", "kept")
+    await trio.sleep(12)
+    sim.net.partition(former.ip, slave.ip)
+    await fill(mq, ["lost", "also lost"])
+    await trio.sleep(2)
+    await former.kill()
+    sim.net.heal()
+    await trio.sleep(3)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(mq.admin.promote_master, "broker-a", slave.name, force=True))
+        await mq.send("t", "new")
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize(("fails", "then"), [("kept", [("kept", 2), ("new", 1)]), ("lost", [("new", 1)])])
+def test_attempts_at_the_moment_of_a_promotion(fails: str, then: list, seed: int) -> None:
     runs: list[tuple[str, int]] = []
 
     async def handle(worker: Worker, message: Received) -> None:
         runs.append((message.text, message.attempt))
-        if len(runs) == 1:
-            raise Retry(after=timedelta(seconds=60))
+        if runs[-1] == (fails, 1):
+            raise Retry(after=timedelta(seconds=30))
 
     async def scenario(sim: Simulation) -> None:
-        workers, former = Workers(sim, handle, ordered=True), sim.leader("broker-a")
-        (slave,) = (node for node in sim.nodes if node is not former)
+        workers = Workers(sim, handle, ordered=True)
         async with sim.client() as mq:
             await mq.admin.create_topic("t", queues=1)
-            await mq.admin.set_strategy("broker-a", "async")
-            await mq.send("t", "kept")
             await workers.start()
-            await trio.sleep(12)
-            sim.net.partition(former.ip, slave.ip)
-            await mq.send("t", "lost")
-            await trio.sleep(0.5)
-            await former.kill()
-            sim.net.heal()
-            await trio.sleep(3)
-            await mq.admin.promote_master("broker-a", slave.name, force=True)
-            await trio.sleep(5)
-            await mq.send("t", "new")
-            await trio.sleep(30)
-            assert runs == [("kept", 1)]
-            await trio.sleep(15)
-            assert runs[1:] == [("kept", 2), ("new", 1)]
+            await promote_during_a_send(sim, mq)
+            await trio.sleep(32)
+            assert runs[runs.index((fails, 1)) + 1 :] == then
             await workers.stop()
 
-    run_simulation(scenario, seed=1, settings=PAIR)
+    run_simulation(scenario, seed=seed, settings=PAIR)
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_reader_without_an_epoch_at_the_moment_of_a_promotion(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """Its pulls are like those of RocketMQ's clients, so it must be corrected before the queue has grown."""
+    monkeypatch.setattr(BrokerApi, "pull", without_epoch(BrokerApi.pull))
+
+    async def scenario(sim: Simulation) -> None:
+        workers, got = recording(sim, mode="broadcast", ordered=True)
+        async with sim.client() as mq:
+            await mq.admin.create_topic("t", queues=1)
+            worker = await workers.start()
+            await promote_during_a_send(sim, mq)
+            await trio.sleep(10)
+            assert got == ["kept", "lost", "also lost", "new"]
+            await worker.stop()
+
+    run_simulation(scenario, seed=seed, settings=PAIR)
+
+
+def without_epoch(pull):
+    return lambda *arguments, **options: pull(*arguments, **options | {"epoch": None, "uid": None})
 
 
 class Slow:

@@ -75,10 +75,13 @@ class Epochs:
         """The epoch of what this replica serves."""
         return _latest(self._admission.state.tables)
 
-    @property
-    def is_changing(self) -> bool:
-        """Whether this leader has begun an epoch with an entry that is not applied yet."""
-        return self.current != _latest(self._admission.view.tables)
+    async def wait_to_compare(self, epoch: int | None) -> None:
+        """Wait until `current` is this leader's epoch, before a reader's is compared with it. Raises `NotLeading`.
+
+        A reader without one does not wait. Its offset is compared with the queue's end, which new messages would raise.
+        """
+        if is_known(epoch) and self.current != _latest(self._admission.view.tables):
+            await self._admission.settle()
 
     def stamp(self) -> str:
         """Return the stamp of what this leader admits now."""
@@ -106,11 +109,12 @@ class Epochs:
         return stamp.startswith(f"{self._store.log.lineage:x}:")
 
     async def valid_end(self, epoch: int, queue: Queue) -> int | None:
-        """Return the offset up to which a queue's messages are still those of that epoch. Raises like `end_of`.
+        """Return the offset up to which a queue's messages are still those of that epoch, or None for another log's.
 
-        It is not known for an epoch of another log, or until the first entry of the term is applied.
+        Raises like `wait_to_compare` and `end_of`.
         """
-        if self.is_changing or epoch > self.current:
+        await self.wait_to_compare(epoch)
+        if epoch > self.current:
             return None
         return sys.maxsize if epoch == self.current else await self.end_of(epoch, queue)
 

@@ -610,8 +610,7 @@ class PullProcessor(Component):
         async def work() -> None:
             try:
                 await self._replicator.barrier()
-                if self._epochs.is_changing:  # the new epoch tells exactly which messages have survived
-                    await self._admission.settle()
+                await self._epochs.wait_to_compare(pull.epoch)
             except NotLeading:
                 pull.uid = None
                 self._respond(
