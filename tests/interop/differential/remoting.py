@@ -250,10 +250,11 @@ class Script:
         mine = {"consumerGroup": "d-pull", **queue}
         ask("offset/uncommitted", Code.QUERY_CONSUMER_OFFSET, **mine)
         ask("offset/uncommitted-strict", Code.QUERY_CONSUMER_OFFSET, **mine, setZeroIfNotFound=False)
-        ask("offset/from-pull", Code.QUERY_CONSUMER_OFFSET, **{**mine, "topic": "d-filter"})
         for name, offset in {"commit": 5, "commit-lower": 2, "commit-past-end": 100}.items():
             ask(f"offset/{name}", Code.UPDATE_CONSUMER_OFFSET, **mine, commitOffset=offset)
             ask(f"offset/after-{name}", Code.QUERY_CONSUMER_OFFSET, **mine)
+        # A pull does not acknowledge its commit, but the later ones above prove that it is stored.
+        ask("offset/from-pull", Code.QUERY_CONSUMER_OFFSET, **{**mine, "topic": "d-filter"})
         ask(
             "offset/commit-missing-topic", Code.UPDATE_CONSUMER_OFFSET, **{**mine, "topic": "x-missing"}, commitOffset=1
         )
