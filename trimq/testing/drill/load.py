@@ -204,7 +204,7 @@ class DrillProducer:
 
 
 async def run_sender(sender: DrillProducer, rate: float, stop: trio.Event) -> None:
-    """Send `rate` messages per second until `stop` is set, then wait for the sends in flight."""
+    """Send up to `rate` messages per second until `stop` is set, then wait for the sends in flight."""
     begun = trio.current_time()
     sent = due = 0
     async with trio.open_nursery() as nursery:
